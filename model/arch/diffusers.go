@@ -5,11 +5,11 @@ package arch
 
 import "fmt"
 
-// Sources say where weights come from under diffusers' names, without a prefix.
-// Rows are always given.
+// Sources maps a graph's weights to the tensors that hold them under diffusers' names, without a prefix. Every
+// Slice has Rows set.
 type Sources map[string]Source
 
-// Layer adds a weight and its bias, of those parts one after another.
+// Layer adds a weight and its bias, each as the concatenation of the given parts.
 func (s Sources) Layer(name string, parts ...Slice) {
 	for _, kind := range []string{".weight", ".bias"} {
 		var from Source
@@ -21,15 +21,14 @@ func (s Sources) Layer(name string, parts ...Slice) {
 	}
 }
 
-// Swapped adds the last layer's modulation: the shift, d wide, stands before the scale
-// here and behind it there.
+// Swapped adds the last layer's modulation, whose two halves of d rows are swapped. The graph has the shift before
+// the scale, and diffusers has it after the scale.
 func (s Sources) Swapped(name, from string, d int64) {
 	s.Layer(name, Slice{Tensor: from, First: d, Rows: d}, Slice{Tensor: from, Rows: d})
 }
 
-// StreamBlocks are the sources of FLUX.1's blocks of two streams and of one, d wide,
-// which several families have (ComfyUI comfy/utils.py flux_to_diffusers, diffusers
-// convert_flux_to_diffusers.py).
+// StreamBlocks returns the sources of FLUX.1's double-stream and single-stream blocks of width d, which several
+// families share (ComfyUI comfy/utils.py flux_to_diffusers, diffusers convert_flux_to_diffusers.py).
 func StreamBlocks(d, head, mlp, double, single int64) Sources {
 	out := Sources{}
 	part := func(tensor string, rows int64) Slice { return Slice{Tensor: tensor, Rows: rows} }

@@ -11,11 +11,11 @@ import (
 	"unicode/utf8"
 )
 
-// Experts are two models of one graph that make a picture together: the first one's
-// steps are those of high noise levels, the second one's all others.
+// Experts describes a pair of models with one graph that sample together. The first runs the steps at high noise
+// levels, and the second runs the others.
 type Experts struct {
-	Boundary float64   // the lowest noise level, from 1 to 0, that is the first one's
-	Words    [2]string // in files' names, and what people call them: high, low
+	Boundary float64   // the lowest noise level, on a scale from 1 to 0, at which the first model runs
+	Words    [2]string // the words that identify them in file names: high and low
 }
 
 // Which returns the model that a file's name or folder stands for: 0, 1, or -1 if

@@ -11,32 +11,32 @@ import (
 
 // Family is a family of models: one architecture in all its sizes and variants.
 type Family interface {
-	// Name is what graphs, records and configurations call it: "flux".
+	// Name returns the identifier in graphs, records and configurations, such as "flux".
 	Name() string
-	// Title is what people call it: "FLUX.1".
+	// Title returns the name that users know, such as "FLUX.1".
 	Title() string
-	// Markers are names, without a prefix, of which every file has one.
+	// Markers returns tensor names, without a prefix. Every file of the family has at least one of them.
 	Markers() []string
-	// Claims says by names alone whether a model is of this family.
+	// Claims reports whether a model belongs to the family, judging only by its tensor names.
 	Claims(own map[string]Tensor) bool
-	// Recognise reads a model that Claims took. The error is a *Refusal.
+	// Recognise reads a model that Claims has accepted. The error is a *Refusal.
 	Recognise(f File) (*Recognised, error)
-	// Params reads hyper-parameters as HyperParameters writes them.
+	// Params parses hyper-parameters in the form that [HyperParameters] writes.
 	Params(values map[string]string) (Params, error)
-	// Smallest is a model with those kinds of tensors alone that all files have.
+	// Smallest returns a model with only the kinds of tensors that all of the family's files have.
 	Smallest() Params
-	// Published are the models that people know by name.
+	// Published returns the family's well-known models.
 	Published() []Published
 }
 
-// Published is a model that was published.
+// Published describes a well-known model, so that it can be planned without its file.
 type Published struct {
-	Name     string // as people type it: "flux1-dev"
+	Name     string // as users type it: "flux1-dev"
 	Title    string // "FLUX.1 dev"
 	Source   string // where its sizes are published
 	Params   Params
-	Branches int              // forwards of one step: 2 with classifier-free guidance
-	Workload map[string]int64 // the picture that it was made for, in the words of its dimensions
+	Branches int              // forwards per step: 2 with classifier-free guidance
+	Workload map[string]int64 // its native size, as request parameters
 }
 
 // Params are the hyper-parameters of one model.
@@ -45,7 +45,7 @@ type Params interface {
 	Build(Options) *graph.Model
 	Traits() Traits
 	Names() Names
-	// Widen is the model with a larger weight, as a LoRA makes it.
+	// Widen returns the model after a LoRA has enlarged a weight to the shape to.
 	Widen(weight string, to tensor.Shape) (Params, error)
 }
 
@@ -54,21 +54,21 @@ type Options struct {
 	// OmitGuidance leaves the guidance embedding out, as ComfyUI does when a
 	// request has none.
 	OmitGuidance bool
-	// ImageRows are those of an image's features where no weight says how many a
-	// request brings; 0: as many as the encoders of published models give.
+	// ImageRows is the number of rows of an image's features, for models whose weights do not fix it. 0 selects
+	// the number that the published models' encoders give.
 	ImageRows int64
 }
 
-// Tensor is what a checkpoint's header says of one tensor.
+// Tensor is a tensor's entry in a checkpoint's header.
 type Tensor struct {
 	Shape tensor.Shape
 	DType tensor.DType
 	quantised.Form
 }
 
-// File is a model in a checkpoint.
+// File is the header of one model in a checkpoint.
 type File struct {
 	Tensors  map[string]Tensor // by name without Prefix
-	Prefix   string            // in front of their names in the file
+	Prefix   string            // precedes their names in the file
 	Metadata map[string]string
 }

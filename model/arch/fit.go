@@ -11,14 +11,13 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Bounds on hyper-parameters; real models stay far below.
+// Limits on hyper-parameters. Real models stay far below them.
 const (
 	MaxBlocks = 1024
 	MaxWidth  = 1 << 17
 )
 
-// Fit checks every tensor of a file against the weights of the model that its
-// shapes tell.
+// Fit checks the names, shapes and dtypes of a file's tensors against the weights of the model p.
 func (f File) Fit(family Family, p Params) (*Recognised, error) {
 	r := &Recognised{Params: p}
 	want := p.Build(Options{}).Weights()
@@ -52,10 +51,11 @@ func (f File) Fit(family Family, p Params) (*Recognised, error) {
 	return r, nil
 }
 
-// FitNamed reads a model's hyper-parameters from the shapes of a file, by the names that
-// own or diffusers gives, and checks every tensor. A file that is under diffusers' names
-// (theirs) is read under them first, which says where each weight comes from; sources say
-// so of one that was renamed before.
+// FitNamed infers a model's hyper-parameters from a file's shapes, and checks every tensor. own and diffusers are
+// the tensor names that the function model reads in each naming scheme.
+//
+// If theirs is set, the file has diffusers' names. It is then read under those names first, which gives the source
+// of each weight. Otherwise sources describes any earlier renaming.
 func FitNamed[P Params, N any](family Family, file File, sources map[string]Source, theirs bool, own, diffusers N, model func(File, N) (P, error)) (*Recognised, P, error) {
 	if theirs {
 		p, err := model(file, diffusers)
@@ -79,7 +79,8 @@ func FitNamed[P Params, N any](family Family, file File, sources map[string]Sour
 	return r, p, nil
 }
 
-// lacks tells a damaged file of a family from one with renamed tensors.
+// lacks returns the error for missing tensors. It distinguishes a damaged file of the family from a file with
+// other tensor names.
 func (f File) lacks(family Family, missing, unknown []string) error {
 	names := SortedKeys(f.Tensors)
 	if len(unknown) == 0 || len(lacking(family, kinds(names))) == 0 {
@@ -88,8 +89,8 @@ func (f File) lacks(family Family, missing, unknown []string) error {
 	return Unsupported("family", "unknown architecture; %s", nearest(names, []Family{family}))
 }
 
-// Extents reads shapes of tensors that tell hyper-parameters. The first problem
-// goes to err; from then on every extent is 0.
+// Extents returns a function that reads the shapes from which hyper-parameters are inferred. It stores the first
+// failure in err, and from then on returns extents of 0.
 func (f File) Extents(family Family, err *error) func(name string, rank int) tensor.Shape {
 	return func(name string, rank int) tensor.Shape {
 		if *err == nil {
@@ -118,7 +119,7 @@ func (f File) extents(family Family, name string, rank int) error {
 	return nil
 }
 
-// Blocks counts the numbers behind prefix and wants them without a gap.
+// Blocks returns the number of blocks whose names start with prefix. Their numbers must have no gap.
 func (f File) Blocks(family Family, prefix string) (int64, error) {
 	seen := map[int64]bool{}
 	for name := range f.Tensors {
@@ -152,8 +153,8 @@ func (f File) Blocks(family Family, prefix string) (int64, error) {
 	return n, nil
 }
 
-// Axes reads how a head of the given size is cut into n axes of rotation: from
-// the metadata, else it is usual, which a head of no other size has.
+// Axes returns how an attention head of the given size is divided among the axes of the rotary embedding. It reads
+// the metadata key axes_dim. Without that key it returns usual, whose sum must then equal head.
 func (f File) Axes(head int64, usual ...int64) ([]int64, error) {
 	sum := int64(0)
 	for _, a := range usual {

@@ -9,13 +9,13 @@ import (
 	"strings"
 )
 
-// Foreign is a kind of file that a build knows by name alone. A marker that
-// ends in a dot or underscore is a prefix of names, one that begins with a dot
-// the end of names, any other a whole name.
+// Foreign is a kind of file that this build can name but not run. A marker that begins with a dot matches the end
+// of a tensor name. One that ends in a dot or an underscore matches the beginning. Any other marker matches a
+// whole name.
 type Foreign struct {
 	Name    string
 	Markers []string // all must be present
-	Alone   bool     // the name says what to do; the nearest architecture adds nothing
+	Alone   bool     // Name already gives the fix, so the error omits the nearest architecture
 }
 
 func (f Foreign) matches(names []string) bool {
@@ -36,7 +36,7 @@ func (f Foreign) matches(names []string) bool {
 	return true
 }
 
-// foreign is the kind of file that has such names, if it is a known one.
+// foreign returns the known kind of file that has these tensor names, or false.
 func (k Known) foreign(names []string) (Foreign, bool) {
 	i := slices.IndexFunc(k.Foreign, func(f Foreign) bool { return f.matches(names) })
 	if i < 0 {
@@ -45,8 +45,8 @@ func (k Known) foreign(names []string) (Foreign, bool) {
 	return k.Foreign[i], true
 }
 
-// refuse names what the file is, if it is something known, and the nearest
-// supported architecture with what differs.
+// refuse returns the error for an unsupported file. It names the kind of file if that is known, and the nearest
+// supported architecture with the differences.
 func (k Known) refuse(own map[string]Tensor) error {
 	names := SortedKeys(own)
 	f, known := k.foreign(names)
@@ -65,8 +65,8 @@ func (k Known) refuse(own map[string]Tensor) error {
 	return Unsupported("family", "this is %s; %s", f.Name, nearest(names, k.Families))
 }
 
-// incomplete is the family of which there is every kind of tensor, but not the very one
-// that it is known by: a block is missing.
+// incomplete finds a family of which the file has every kind of tensor but lacks a marker, which means that a
+// block is missing. It returns the family and the marker, or nil.
 func (k Known) incomplete(own map[string]Tensor) (Family, string) {
 	have := kinds(SortedKeys(own))
 	for _, f := range k.Families {
@@ -83,8 +83,8 @@ func (k Known) incomplete(own map[string]Tensor) (Family, string) {
 	return nil, ""
 }
 
-// blocks says whether there are blocks of a family, as SVDQuant's older folders have
-// them alone.
+// blocks reports whether the names include blocks of any family. SVDQuant's older folders have files with only
+// blocks.
 func (k Known) blocks(names []string) bool {
 	for _, f := range k.Families {
 		for _, marker := range f.Markers() {
@@ -97,8 +97,7 @@ func (k Known) blocks(names []string) bool {
 	return false
 }
 
-// nearest compares the kinds of names (block numbers taken out) with those of
-// the families, and names the one that shares most.
+// nearest describes the family that shares the most kinds of tensors with these names, and the differences.
 func nearest(names []string, families []Family) string {
 	have := kinds(names)
 	var best Family
@@ -124,11 +123,11 @@ func nearest(names []string, families []Family) string {
 	return b.String()
 }
 
-// kindsOf are the kinds of tensors that every file of a family has.
+// kindsOf returns the kinds of tensors that every file of a family has.
 func kindsOf(f Family) []string { return kinds(SortedKeys(f.Smallest().Build(Options{}).Weights())) }
 
-// lacking are the kinds of tensors that every file of a family has and this one has not,
-// under diffusers' names neither.
+// lacking returns the family's required kinds of tensors that are missing from have, under both its own and
+// diffusers' names.
 func lacking(f Family, have []string) []string {
 	there := func(name string) bool {
 		_, ok := slices.BinarySearch(have, kinds([]string{name})[0])
@@ -149,7 +148,7 @@ func kinds(names []string) []string {
 	for _, n := range names {
 		parts := strings.Split(n, ".")
 		block := func(p string) bool { return p != "" && strings.Trim(p, "0123456789") == "" }
-		for i := 1; i < len(parts) && (i == 1 || i < len(parts)-2); i++ { // further behind only where a block's parts follow
+		for i := 1; i < len(parts) && (i == 1 || i < len(parts)-2); i++ { // at later positions, only if at least two parts follow
 			if block(parts[i]) {
 				parts[i] = "{i}"
 				break
@@ -161,7 +160,7 @@ func kinds(names []string) []string {
 	return slices.Compact(out)
 }
 
-// difference is a without b, both sorted.
+// difference returns the elements of a that are not in b. Both must be sorted.
 func difference(a, b []string) []string {
 	var out []string
 	for _, n := range a {

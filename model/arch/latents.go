@@ -3,11 +3,11 @@
 
 package arch
 
-// WAN21Channels are those of the latents of WAN 2.1's VAE.
+// WAN21Channels is the number of latent channels of WAN 2.1's VAE.
 const WAN21Channels = 16
 
-// WAN21 is the format of latents of WAN 2.1's VAE, which families of pictures have
-// too, in cells of so many frames (ComfyUI comfy/latent_formats.py Wan21).
+// WAN21 returns the latent format of WAN 2.1's VAE, with the given number of frames per cell. Some image families
+// use it too (ComfyUI comfy/latent_formats.py Wan21).
 func WAN21(frames int64) Latent {
 	return Latent{
 		Channels: WAN21Channels, Scale: 1, Pixels: 8, Frames: frames,

@@ -10,7 +10,7 @@ import (
 	"github.com/distorch/distorch/model/graph"
 )
 
-// HyperParameters are a model's numbers by name, as JSON.
+// HyperParameters returns a model's hyper-parameters by name, each encoded as JSON.
 func HyperParameters(p Params) (map[string]string, error) {
 	b, err := json.Marshal(p)
 	if err != nil {
@@ -27,8 +27,8 @@ func HyperParameters(p Params) (map[string]string, error) {
 	return out, nil
 }
 
-// ReadParams reads what HyperParameters wrote of a P, whose own check bounds the
-// numbers before a graph is built of them.
+// ReadParams is the inverse of [HyperParameters]. It bounds the values with P's Check before it builds and
+// validates a graph from them.
 func ReadParams[P interface {
 	Params
 	Check() error

@@ -13,28 +13,27 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Recognised is a checkpoint's architecture and what belongs to it.
+// Recognised is a checkpoint's architecture, with the location and format of its weights.
 type Recognised struct {
 	Arch    string // "flux"
 	Variant string // "FLUX.1 dev"
-	Prefix  string // in front of the model's own names in the file: "model.diffusion_model." or ""
+	Prefix  string // precedes the model's tensor names in the file: "model.diffusion_model." or ""
 	Params  Params
 	// Stored is the dtype of every weight of the model, by name without Prefix.
 	Stored map[string]tensor.DType
 	// Products are the demands of quantised layers on their matrix products, by the same names. It has
 	// no entries for quantised.Unspecified.
 	Products map[string]quantised.Product
-	// Unknown are tensors under Prefix that the architecture does not know;
-	// they are not used. Foreign are the file's tensors beside a prefixed model.
+	// Unknown lists the tensors under Prefix that the architecture does not use. Foreign lists the file's tensors
+	// outside Prefix.
 	Unknown []string
 	Foreign []string
-	// Sources are the weights that are not one tensor of the file of the same
-	// name, by name without Prefix; see Source.
+	// Sources has the weights that are not simply the file's tensor of the same name, by name without Prefix. See
+	// [Recognised.Source].
 	Sources map[string]Source
 }
 
-// Source is where the weight of that name (of the graph, without Prefix) comes
-// from.
+// Source returns the origin of the graph's weight with this name, which has no Prefix.
 func (r *Recognised) Source(name string) Source {
 	s, ok := r.Sources[name]
 	if !ok {
@@ -44,16 +43,16 @@ func (r *Recognised) Source(name string) Source {
 	return s
 }
 
-// ComputeDType is the family's default.
+// ComputeDType returns the default compute dtype.
 func (r *Recognised) ComputeDType() tensor.DType { return tensor.BF16 }
 
-// Known is what a build knows of files.
+// Known lists the kinds of files that a build recognises.
 type Known struct {
 	Families []Family
-	Foreign  []Foreign // by name alone, tested in this order
+	Foreign  []Foreign // unsupported kinds, tested in this order
 }
 
-// ByName is the family of that name.
+// ByName returns the family with this name.
 func (k Known) ByName(name string) (Family, error) {
 	i := slices.IndexFunc(k.Families, func(f Family) bool { return f.Name() == name })
 	if i < 0 {
@@ -62,7 +61,7 @@ func (k Known) ByName(name string) (Family, error) {
 	return k.Families[i], nil
 }
 
-// claimed is the family that a model is of; nil for none.
+// claimed returns the family that a model belongs to, or nil.
 func (k Known) claimed(own map[string]Tensor) Family {
 	i := slices.IndexFunc(k.Families, func(f Family) bool { return f.Claims(own) })
 	if i < 0 {
@@ -71,11 +70,11 @@ func (k Known) claimed(own map[string]Tensor) Family {
 	return k.Families[i]
 }
 
-// maxTensors bounds a file's header, which a reader has bounded already.
+// maxTensors limits the tensors of a file. The file readers have their own limits too.
 const maxTensors = 100_000
 
-// Recognise says which architecture the tensors of a checkpoint make up. What
-// shapes do not tell comes from the file's metadata. The error is a *Refusal.
+// Recognise detects the architecture of a checkpoint from its tensors. It reads the metadata for values that the
+// shapes do not determine. The error is a *Refusal.
 func (k Known) Recognise(tensors map[string]Tensor, metadata map[string]string) (*Recognised, error) {
 	if len(tensors) == 0 {
 		return nil, Malformed("empty", "the file has no tensors")
@@ -106,19 +105,17 @@ func (k Known) Recognise(tensors map[string]Tensor, metadata map[string]string) 
 	return r, nil
 }
 
-// diffusionPrefix stands before the diffusion model's names in checkpoints
-// that hold more than one model.
+// diffusionPrefix precedes the diffusion model's tensor names in checkpoints that hold several models.
 const diffusionPrefix = "model.diffusion_model."
 
-// prefixes are what programs write before a diffusion model's names: ComfyUI's
-// own list (comfy/model_detection.py), then those of trainers and of pipelines
-// that were saved whole.
+// prefixes returns the prefixes that programs put before a diffusion model's tensor names. ComfyUI's own list
+// (comfy/model_detection.py) comes first, then those of trainers and of saved pipelines.
 func prefixes() []string {
 	return []string{diffusionPrefix, "model.model.", "net.", "model.", "diffusion_model.", "transformer.", "module."}
 }
 
-// doubled is a tensor of a model that is there with diffusionPrefix as well, where not
-// the whole model is; empty for none.
+// doubled returns the first tensor of a model that exists both with and without diffusionPrefix. It returns "" if
+// there is none, or if the whole model is duplicated.
 func (k Known) doubled(tensors map[string]Tensor) (first string) {
 	prefixed, both := 0, 0
 	for name := range tensors {
@@ -139,8 +136,8 @@ func (k Known) doubled(tensors map[string]Tensor) (first string) {
 	return first
 }
 
-// strip takes the prefix off under which there is a model that this build runs,
-// or else one that it knows by name. Without either the whole file is the model.
+// strip finds and removes the prefix of a supported model, or else that of a known foreign one. If there is
+// neither, the whole file counts as the model.
 func (k Known) strip(tensors map[string]Tensor) (own map[string]Tensor, foreign []string, prefix string) {
 	for _, prefix := range prefixes() {
 		own := under(tensors, prefix)
@@ -167,8 +164,8 @@ func (k Known) strip(tensors map[string]Tensor) (own map[string]Tensor, foreign 
 	return tensors, nil, ""
 }
 
-// wrapper is what stands before a model's names in a file that a program saved as
-// a part of something of its own (_orig_mod., dit., …); empty where there are two.
+// wrapper returns the prefix of a model that a program saved as part of its own module, such as "_orig_mod." or
+// "dit.". It returns "" unless there is exactly one match.
 func (k Known) wrapper(tensors map[string]Tensor) string {
 	var out []string
 	for _, f := range k.Families {
@@ -187,7 +184,7 @@ func (k Known) wrapper(tensors map[string]Tensor) string {
 	return out[0]
 }
 
-// under are the tensors whose names begin with prefix, which is taken off.
+// under returns the tensors whose names begin with prefix, with the prefix removed.
 func under(tensors map[string]Tensor, prefix string) map[string]Tensor {
 	own := map[string]Tensor{}
 	for name, t := range tensors {
@@ -198,7 +195,7 @@ func under(tensors map[string]Tensor, prefix string) map[string]Tensor {
 	return own
 }
 
-// beside are the names that do not begin with prefix.
+// beside returns the sorted names that do not begin with prefix.
 func beside(tensors map[string]Tensor, prefix string) (foreign []string) {
 	for name := range tensors {
 		if !strings.HasPrefix(name, prefix) {
@@ -209,7 +206,7 @@ func beside(tensors map[string]Tensor, prefix string) (foreign []string) {
 	return foreign
 }
 
-// SortedKeys are a map's keys in order.
+// SortedKeys returns a map's keys in ascending order.
 func SortedKeys[V any](m map[string]V) []string {
 	keys := make([]string, 0, len(m))
 	for k := range m {

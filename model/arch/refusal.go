@@ -10,19 +10,17 @@ import (
 	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
-// ErrNotSupported is in every refusal of a file that may be sound, but not of
-// an architecture or variant that this build runs.
+// ErrNotSupported matches the error for a file that may be valid, but has an architecture or variant that this
+// build does not run.
 var ErrNotSupported = errors.New("not supported")
 
-// ErrMalformed is in every refusal of a file of a known architecture that
-// lacks something or contradicts itself.
+// ErrMalformed matches the error for an incomplete or inconsistent file of a known architecture.
 var ErrMalformed = errors.New("malformed model")
 
-// Refusal says why a file is not a model that can run. Is matches
-// ErrNotSupported or ErrMalformed.
+// Refusal is the error for a file that cannot run as a model. It wraps ErrNotSupported or ErrMalformed.
 type Refusal struct {
 	kind    error
-	Reason  string // short and constant: "tensor-missing", "axes", "family"
+	Reason  string // a short constant, such as "tensor-missing" or "family"
 	Message string
 }
 
@@ -35,15 +33,15 @@ func (e *Refusal) Error() string {
 	return fmt.Sprintf("%v: %s%s", e.kind, e.Message, again)
 }
 
-// Unwrap is ErrNotSupported or ErrMalformed.
+// Unwrap returns ErrNotSupported or ErrMalformed.
 func (e *Refusal) Unwrap() error { return e.kind }
 
-// Unsupported refuses a file with ErrNotSupported.
+// Unsupported returns a *Refusal that wraps ErrNotSupported.
 func Unsupported(reason, format string, args ...any) error {
 	return &Refusal{ErrNotSupported, reason, fmt.Sprintf(format, args...)}
 }
 
-// Malformed refuses a file with ErrMalformed.
+// Malformed returns a *Refusal that wraps ErrMalformed.
 func Malformed(reason, format string, args ...any) error {
 	return &Refusal{ErrMalformed, reason, fmt.Sprintf(format, args...)}
 }

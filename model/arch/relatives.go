@@ -5,9 +5,9 @@ package arch
 
 import "strings"
 
-// RefuseRelatives refuses a file of a model that has a family's markers and computes
-// something else. Of each such model all has how the names of a part begin that the
-// family's own do not have, and what it is called; runs says what can be used instead.
+// RefuseRelatives rejects a related model that has a family's markers but computes something else. Each entry of
+// all is a tensor prefix that only such a model has, and that model's name. runs is the advice on supported
+// models.
 func RefuseRelatives(own map[string]Tensor, all [][2]string, runs string) error {
 	for _, r := range all {
 		if Has(own, r[0]) {
@@ -17,7 +17,7 @@ func RefuseRelatives(own map[string]Tensor, all [][2]string, runs string) error 
 	return nil
 }
 
-// Has says whether a tensor's name begins so.
+// Has reports whether any tensor's name begins with prefix.
 func Has(own map[string]Tensor, prefix string) bool {
 	for name := range own {
 		if strings.HasPrefix(name, prefix) {

@@ -11,8 +11,8 @@ import (
 	"github.com/distorch/distorch/model/quantised"
 )
 
-// Source says how a weight of the graph is made from tensors of the file: the
-// rows of the slices one after another, all of one dtype and scale.
+// Source describes how a weight of the graph is assembled from tensors of the file. The rows of the slices are
+// concatenated, and must have one dtype and scale.
 type Source struct {
 	Slices []Slice
 	// Product is that of the whole weight. A source for a part of the weight must keep it, so that
@@ -20,18 +20,19 @@ type Source struct {
 	Product quantised.Product
 }
 
-// Slice is rows of a tensor of the file, under its name there. Rows 0 are all
-// from First on. Columns are stretches of each row, from and to; none for all of it.
+// Slice is a range of rows of a tensor, under its name in the file. If Rows is 0, it has all rows from First on.
+// Columns lists [from, to) ranges within each row, and is empty for whole rows.
 type Slice struct {
 	Tensor      string
 	First, Rows int64
 	Columns     [][2]int64
 }
 
-// Rename gives the tensors of a file under other names, of which title tells,
-// the names and shapes of the graph's weights. It makes sources name the file's
-// tensors: copies of another dtype where the parts of one weight differ. Tensors
-// that are no part of any keep their names. Rows of slices must be given.
+// Rename returns the file with the names and shapes of the graph's weights. title describes the file's naming
+// scheme in errors. Tensors that no source uses keep their names. Every slice must have Rows set.
+//
+// It changes sources to the full names of the file's tensors. If the parts of one weight are stored differently,
+// these are the names of converted copies.
 func (f File) Rename(title string, sources map[string]Source) (File, error) {
 	out, used := make(map[string]Tensor, len(f.Tensors)), map[string]bool{}
 	for _, name := range SortedKeys(sources) {
@@ -63,8 +64,8 @@ func (f File) Rename(title string, sources map[string]Source) (File, error) {
 	return f, nil
 }
 
-// joined is the tensor that a source's slices make up. Its rows are those of
-// the whole tensors, so that a wrong shape shows where all shapes are checked.
+// joined returns the concatenation of a source's slices. It checks that each tensor has exactly the rows that its
+// slices cover.
 func joined(title string, s Source, own map[string]Tensor) (Tensor, error) {
 	var out Tensor
 	for i, p := range s.Slices {
@@ -105,9 +106,8 @@ func (f File) RestoreLeadingOne(name string, rank int) File {
 	return f
 }
 
-// RenameNorms gives the norms of queries and keys their names in BFL's files, and
-// says where in the file each comes from: ComfyUI writes them as .weight since
-// February 2026, in files that become GGUF too.
+// RenameNorms gives the query and key norms their names in BFL's files, and returns their sources. ComfyUI has
+// written them as .weight since February 2026, also in files that are converted to GGUF.
 func (f File) RenameNorms() (File, map[string]Source) {
 	return f.RenameEach(func(name string) string {
 		layer, ok := strings.CutSuffix(name, "_norm.weight")
@@ -118,15 +118,14 @@ func (f File) RenameNorms() (File, map[string]Source) {
 	})
 }
 
-// RenameEach gives every tensor the name that own says, and says where in the file
-// those come from that have another there.
+// RenameEach renames every tensor with the function own, and returns the sources of those whose name changed.
 func (f File) RenameEach(own func(name string) string) (File, map[string]Source) {
 	var out map[string]Tensor
 	var sources map[string]Source
 	for name, t := range f.Tensors {
 		to := own(name)
 		if _, both := f.Tensors[to]; both {
-			continue // which is then the model's, and this one unknown
+			continue // the existing tensor belongs to the model, and this one counts as unknown
 		}
 		if out == nil {
 			out, sources = maps.Clone(f.Tensors), map[string]Source{}

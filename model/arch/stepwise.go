@@ -9,29 +9,26 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Input is a tensor that a request brings, row-major.
+// Input is a tensor of a request, in row-major order.
 type Input struct {
 	Shape  tensor.Shape
 	Values []float32
 }
 
-// Stepwise is what comes with every step beside x and timestep. It is the same for
-// all models of a family, but that Given may be less for some.
+// Stepwise describes the inputs that are sent with every sampling step, in addition to x and timestep. It is the
+// same for all models of a family, except that some have fewer entries in Given.
 type Stepwise struct {
-	// Given are what programs hand over with every step, where they have it, by the
-	// names of ComfyUI's conditions and transformer_options: denoise_mask,
-	// sample_sigmas (the noise levels of the whole run). What lies in a list or under
-	// a key stands behind a dot: "ref_audio" names ref_audio.tokens too. Latents that
-	// are sampled together are x, x.1, …, and the times that each has timestep,
-	// timestep.1, ….
+	// Given lists the optional tensors that clients send with every step. They have the names of ComfyUI's
+	// conditions and transformer_options, such as denoise_mask and sample_sigmas (the noise levels of the whole
+	// run). An element of a list or dictionary follows a dot, so "ref_audio" also covers ref_audio.tokens. Latents
+	// that are sampled together are x, x.1 and so on, with timestep, timestep.1 and so on.
 	Given []string
-	// Inputs makes of them, of x and of timestep all inputs that the graph takes with
-	// every step. It is nil where the graph takes them as they are.
+	// Inputs converts these tensors, x and timestep to all per-step inputs of the graph. It is nil if the graph
+	// takes them unchanged.
 	Inputs func(given map[string]Input) (map[string]Input, error)
 }
 
-// Takes says whether a tensor of that name is one that Inputs reads, or that comes
-// with every step beside x and timestep.
+// Takes reports whether the named tensor is listed in Given, or is an x or timestep that Inputs converts.
 func (s Stepwise) Takes(name string) bool {
 	if s.Inputs != nil && (name == "x" || name == "timestep") {
 		return true
@@ -44,7 +41,7 @@ func (s Stepwise) Takes(name string) bool {
 	return false
 }
 
-// Make is Inputs, or given itself.
+// Make checks that each tensor's values match its shape, and applies Inputs if it is set.
 func (s Stepwise) Make(given map[string]Input) (map[string]Input, error) {
 	for _, name := range SortedKeys(given) {
 		in := given[name]

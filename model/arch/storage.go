@@ -11,8 +11,7 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// readable refuses a tensor of the model whose storage this build cannot
-// expand.
+// readable returns an error if this build cannot read or dequantise a tensor's storage format.
 func readable(name string, t Tensor) error {
 	switch t.DType {
 	case tensor.F32, tensor.BF16, tensor.F16, tensor.F8E4M3, tensor.F8E5M2:
@@ -27,8 +26,8 @@ func readable(name string, t Tensor) error {
 	return nil
 }
 
-// bySaying tells of a shape that it follows from how the file describes the
-// tensor: its codes take less or more columns.
+// bySaying returns a note for a shape that was derived from the file's quantisation metadata, because the stored
+// codes have another number of columns. It returns "" for other tensors.
 func bySaying(t Tensor) string {
 	if t.Copies && t.DType.Blocked() {
 		return " by what comfy_quant or the metadata says of it"
@@ -36,8 +35,8 @@ func bySaying(t Tensor) string {
 	return ""
 }
 
-// refuseQuantised refuses a model with a weight that cannot be read for the way
-// in which it is quantised. Its shapes say nothing then.
+// refuseQuantised returns an error if a weight has an unreadable quantisation. The model's shapes are meaningless
+// then.
 func refuseQuantised(own map[string]Tensor) error {
 	var refused []string
 	for name, t := range own {
@@ -59,8 +58,8 @@ func refuseQuantised(own map[string]Tensor) error {
 	return nil
 }
 
-// alike is the dtype in which the slices of a source can be read one after
-// another: their own, or that of copies where each is quantised in its own way.
+// alike returns the dtype in which a source's slices can be concatenated. That is their own dtype or, if they are
+// quantised differently, that of converted copies.
 func alike(s Source, own map[string]Tensor) (d tensor.DType, copied bool, err error) {
 	first := own[s.Slices[0].Tensor]
 	same, fp8, copies := true, true, true

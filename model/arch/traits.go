@@ -11,38 +11,35 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Traits are what programs around a model's forwards ask of it.
+// Traits are the properties of a model that clients need to prepare and sample its forwards.
 //
-// Inputs have the names that all families share: x and timestep come with every
-// step, concat stands behind the channels of x, ref.K are reference latents,
-// attention_mask is added to scores, guidance is a number for each request. What
-// else a graph takes and Step does not name comes from text encoders.
+// All families use the same input names. x and timestep come with every step. concat is appended to the channels
+// of x. ref.K are reference latents. attention_mask is added to the attention scores. guidance is one number per
+// request. Any other input that Step does not name comes from text encoders.
 type Traits struct {
 	Latent Latent
 	Step   Stepwise
-	// Together are the shapes of the latents that are sampled with x, for a video of
-	// so many frames: the inputs x.1, x.2, …. The graph's output is then [B,1,n], x and
-	// they one after another. It is nil where x is alone.
+	// Together returns the shapes of the latents x.1, x.2 and so on that are sampled with x, for a video of this
+	// many frames. The graph's output is then [B,1,n], the concatenation of x and these latents. It is nil if the
+	// model samples only x.
 	Together func(frames int) []tensor.Shape
-	Heads    int64 // of attention, which tensor parallelism cuts
-	// Shift is that of the noise levels unless a request says otherwise, Levels
-	// the levels that the model was trained with.
+	Heads    int64 // attention heads, which tensor parallelism divides
+	// Shift is the default shift of the noise levels. Levels returns the levels that the model was trained with.
 	Shift      float64
 	Levels     func(shift float64) *sampling.Levels
 	Beside     Beside
 	Given      []Given
 	References References
-	Experts    *Experts // of which this model may be one; nil: it makes pictures alone
-	// Reversed says that diffusers' class of the model takes 1-sigma as its timestep and
-	// gives the image less the noise, both the other way round than the graph.
+	Experts    *Experts // the pair to which this model may belong, or nil
+	// Reversed is set if diffusers' class of the model takes 1-sigma as its timestep and predicts the image minus
+	// the noise. Both are the reverse of the graph.
 	Reversed bool
-	// Unguided says that guidance is 0 where a request does not say.
+	// Unguided is set if guidance defaults to 0.
 	Unguided bool
-	// Unpadded says that the text is taken without the rows that an encoder's
-	// attention_mask tells to be padding.
+	// Unpadded is set if the text must not contain the rows that the encoder's attention_mask marks as padding.
 	Unpadded bool
-	// Unread are inputs that golden cases and ComfyUI give since upstream's model takes
-	// them, and that it makes no use of.
+	// Unread lists inputs that the upstream model accepts but ignores. ComfyUI and the golden cases still pass
+	// them.
 	Unread []string
 	// AnyPooled is whether the model accepts the pooled vector y of any text encoder. The first
 	// columns of a wider one count. Clients send zeros for an encoder that returns none.
@@ -50,45 +47,42 @@ type Traits struct {
 	// ConnectedWidth is the width of text that has passed the family's text connectors, or
 	// 0 if the family has none. See ConnectedText.
 	ConnectedWidth int64
-	// Prepares are methods of ComfyUI's class of the model that make its text ready once a
-	// run. The graph does what they do, and the node pack's hand the text on.
+	// Prepares lists the methods of ComfyUI's model class that preprocess the text once per run. The graph does
+	// that work itself, so the node pack's versions pass the text through.
 	Prepares []string
-	// Workload are words that a request means where it does not say them, beside those of
-	// families.Workload or in their place.
+	// Workload has default request parameters, which extend or override those of families.Workload.
 	Workload   map[string]int64
 	Companions Companions
-	// UNetConfig is what of ComfyUI's dictionary of that name its detection may
-	// take for granted of the family, and is otherwise in this model.
+	// UNetConfig has the entries of ComfyUI's unet_config in which this model differs from the values that
+	// ComfyUI's detection assumes for the family.
 	UNetConfig map[string]int64
 }
 
-// Companions are the files that a ComfyUI loads beside the model: parts of their names,
-// as ComfyUI's templates have them.
+// Companions identifies the files that ComfyUI loads with the model, by parts of their names in ComfyUI's
+// templates.
 type Companions struct {
-	Type     string   // of its loaders of text encoders; empty where those do not do
+	Type     string   // the type for ComfyUI's text encoder loaders; empty if they cannot be used
 	Encoders []string // one to three
 	VAE      string
-	Rate     float64 // frames a second of what the model makes; 0: pictures
+	Rate     float64 // frames per second of the output; 0 for images
 }
 
-// Latent is what a model's x is in: its channels, and how a VAE's latents z
-// become it, x = (z - Shift)·Scale, or (z - mean)/deviation where each channel has
-// its own (ComfyUI comfy/latent_formats.py).
+// Latent is the format of a model's x. A VAE's latent z becomes x = (z - Shift)·Scale, or (z - mean)/deviation if
+// each channel has its own values (ComfyUI comfy/latent_formats.py).
 type Latent struct {
 	Channels int64   `json:"channels"`
 	Scale    float64 `json:"scale"`
 	Shift    float64 `json:"shift"`
-	Pixels   int64   `json:"pixels"` // of a cell, in each direction
-	// Frames are those of a cell where x has a dimension of time, behind the
-	// channels; the first frame is a cell alone. 0: x has none. 1: of pictures, which
-	// have one frame.
+	Pixels   int64   `json:"pixels"` // per cell, in each direction
+	// Frames is the number of frames per cell, if x has a time axis after its channels. The first frame has a cell
+	// of its own. It is 0 if x has no time axis, and 1 for image models whose x has a single frame.
 	Frames int64 `json:"frames,omitempty"`
-	// Means and Deviations are those of z's channels; none: all have Scale and Shift.
+	// Means and Deviations have one value per channel of z. If they are empty, Scale and Shift apply.
 	Means      []float64 `json:"means,omitempty"`
 	Deviations []float64 `json:"deviations,omitempty"`
 }
 
-// Shape is that of x for one picture, [1,channels,height,width] in whole cells, or
+// Shape returns the shape of x for one image or video, rounded up to whole cells: [1,channels,height,width] or
 // [1,channels,frames,height,width].
 func (l Latent) Shape(width, height, frames int) tensor.Shape {
 	cells := func(n int, size int64) int64 { return (int64(n) + size - 1) / size }
@@ -99,7 +93,7 @@ func (l Latent) Shape(width, height, frames int) tensor.Shape {
 	return s
 }
 
-// Form is Shape in words.
+// Form returns Shape as a formula, for messages.
 func (l Latent) Form() string {
 	time := ""
 	switch {
@@ -144,7 +138,7 @@ func (l Latent) In(n int, z []float32) {
 	}
 }
 
-// Out maps x, n latents, back to what a VAE reads and ComfyUI shows, in place.
+// Out maps x, n latents, back to the VAE's space, in place.
 func (l Latent) Out(n int, x []float32) {
 	if len(l.Means) > 0 {
 		l.channel(n, x, func(c int, x []float32) {
@@ -161,31 +155,31 @@ func (l Latent) Out(n int, x []float32) {
 	}
 }
 
-// Beside is what a model takes beside the noise, as the input concat: an image's
-// latent, and channels made of a mask.
+// Beside describes the input concat, which a model takes with the noise: an image's latent, and channels that are
+// made from a mask.
 type Beside struct {
-	Channels int64 // of both; 0 for models that take none
-	Latents  int64 // that follow each other in them; 0 is one
-	// Mask makes the channels behind the image's, [n,…,h,w], of a mask of pixels
-	// [n,1,height,width]. It is nil for models that take no mask.
+	Channels int64 // of latents and mask together; 0 if the model has no such input
+	Latents  int64 // number of consecutive latents; 0 means 1
+	// Mask converts a pixel mask [n,1,height,width] to the channels [n,…,h,w] that follow the image's. It is nil
+	// if the model takes no mask.
 	Mask func(mask []float32, n, h, w int) []float32
-	// Cells says that the mask is of the latent's cells, [n,1,frames,h,w], and that its
-	// channels stand before the last latent's, or Behind them.
+	// Cells is set if the mask has the latent's resolution, [n,1,frames,h,w]. Its channels then come before those
+	// of the last latent, or after them if Behind is set.
 	Cells, Behind bool
 }
 
-// Given is an input that is made of pictures or videos, and is neither of the others.
+// Given is an input that is made from images or videos, other than concat and the references.
 type Given struct {
 	Name    string  // of the input
-	Latents int64   // that its channels begin with, in the format of x
-	Usual   float32 // what all of it is unless a request says otherwise; 0: requests say it
+	Latents int64   // number of latents, in the format of x, with which its channels begin
+	Usual   float32 // default value of every element; 0 if there is no default
 }
 
-// References are latents of other pictures, as the inputs ref.0, ref.1, ….
+// References describes the latents of reference images, which are the inputs ref.0, ref.1 and so on.
 type References struct {
-	Most    int      // 0 for models that take none
-	Methods []string // how they may be placed, by ComfyUI's names, in the order of the word ref_method
-	// Asked says that upstream's model takes them only where a method is named.
+	Most    int      // maximum number; 0 if the model takes none
+	Methods []string // ComfyUI's names for the ways to position them, indexed by the parameter ref_method
+	// Asked is set if the upstream model uses references only when a method is named.
 	Asked bool
 	// Other is the method that ComfyUI uses for a name that it does not know. If it is
 	// empty, such names are refused.
@@ -194,19 +188,19 @@ type References struct {
 	Unsupported []string
 }
 
-// TextBehind is the word of a request that says how many rows of the text stand behind
-// reference k, for models whose references stand among them.
+// TextBehind returns the name of the request parameter that counts the text rows after reference k. It is for
+// models that interleave references with the text.
 func TextBehind(k int) string { return fmt.Sprintf("ref%d_text_behind", k) }
 
-// Names are what files call a model's weights beside its own names for them.
+// Names describes the other names that files use for a model's weights.
 type Names struct {
-	// Diffusers says where every weight comes from in a file under diffusers'
-	// names, without a prefix. Rows are always given.
+	// Diffusers has the source of every weight in a file with diffusers' names, without a prefix. Every slice has
+	// Rows set.
 	Diffusers map[string]Source
-	// Parts are layers of LoRAs that are rows of a weight, without ".weight".
+	// Parts maps the LoRA layers that patch only some rows of a weight, by name without ".weight".
 	Parts map[string]Slice
-	// Shapes are those that files have of weights that are matrices to the graph.
+	// Shapes has the shapes in files of the weights that the graph treats as matrices.
 	Shapes map[string]tensor.Shape
-	// Widened is the layer that LoRAs make wider without saying so.
+	// Widened is the layer that LoRAs may enlarge without declaring it.
 	Widened string
 }

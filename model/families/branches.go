@@ -12,9 +12,9 @@ import (
 	"github.com/distorch/distorch/model/arch"
 )
 
-// Branches is how many forwards a step of a model commonly takes: 2 where guidance
-// compares the text with another one. Published models of its size say so; a model, or a
-// LoRA for one, that does without guidance has a name that tells.
+// Branches returns the usual number of forwards per step of a model: 2 with classifier-free guidance, and
+// otherwise 1. It follows the published models with the same hyper-parameters, or else the family. It returns 1 if
+// the name of a file marks the model or a LoRA as distilled.
 func Branches(p arch.Params, files ...string) int {
 	own, err := arch.HyperParameters(p)
 	if err != nil || distilled(files) || own["causal"] == "true" { // causal models are distilled too

@@ -60,14 +60,13 @@ func known() arch.Known {
 	}}
 }
 
-// Recognise says which architecture the tensors of a checkpoint make up. What
-// shapes do not tell comes from the file's metadata. The error is an
-// *arch.Refusal.
+// Recognise detects the architecture of a checkpoint from its tensors. It reads the metadata for values that the
+// shapes do not determine. The error is an *arch.Refusal.
 func Recognise(tensors map[string]arch.Tensor, metadata map[string]string) (*arch.Recognised, error) {
 	return withDecoder().Recognise(tensors, metadata)
 }
 
-// Params reads a model's hyper-parameters as arch.HyperParameters writes them.
+// Params parses a model's hyper-parameters in the form that arch.HyperParameters writes.
 func Params(family string, values map[string]string) (arch.Params, error) {
 	f, err := withDecoder().ByName(family)
 	if err != nil {
@@ -76,7 +75,8 @@ func Params(family string, values map[string]string) (arch.Params, error) {
 	return f.Params(values)
 }
 
-// Stepwise is what models of a family take with every step, those that take most.
+// Stepwise returns the per-step inputs of the family's model that takes the most of them. It returns the zero
+// value for an unknown family.
 func Stepwise(family string) arch.Stepwise {
 	f, err := withDecoder().ByName(family)
 	if err != nil {
@@ -91,8 +91,8 @@ func Stepwise(family string) arch.Stepwise {
 	return step
 }
 
-// ReferenceMethods are the ways in which models place reference latents, by
-// ComfyUI's names, each once.
+// ReferenceMethods returns ComfyUI's names of all methods by which models position reference latents, without
+// duplicates.
 func ReferenceMethods() (out []string) {
 	for _, f := range known().Families {
 		for _, m := range f.Smallest().Traits().References.Methods {
@@ -104,7 +104,7 @@ func ReferenceMethods() (out []string) {
 	return out
 }
 
-// Published are the models that people know by name, of all families.
+// Published returns the well-known models of all families.
 func Published() (out []arch.Published) {
 	for _, f := range known().Families {
 		out = append(out, f.Published()...)
@@ -112,9 +112,8 @@ func Published() (out []arch.Published) {
 	return out
 }
 
-// Workload is what is meant by a workload in the words of a model's dimensions: for
-// those that it does not say, what the family takes, which is one request with as much
-// text as encoders commonly give unless the family has something of its own.
+// Workload completes the request parameters in words with defaults. These are the family's own, or else one
+// request with 512 text tokens.
 func Workload(p arch.Params, words map[string]int64) map[string]int64 {
 	out := map[string]int64{"text_tokens": 512, "batch": 1}
 	maps.Copy(out, p.Traits().Workload)
@@ -122,7 +121,7 @@ func Workload(p arch.Params, words map[string]int64) map[string]int64 {
 	return out
 }
 
-// Words are those that workloads of any family may have.
+// Words returns the sorted names of the request parameters of all families.
 func Words() []string {
 	words := map[string]bool{}
 	for _, p := range Published() {

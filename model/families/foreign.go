@@ -5,8 +5,8 @@ package families
 
 import "github.com/distorch/distorch/model/arch"
 
-// foreign are the kinds of files that are known by name alone, tested in this
-// order (after ComfyUI's model_detection.py).
+// foreign returns the unsupported kinds of files that are recognised by their tensor names, in the order in which
+// they are tested. It follows ComfyUI's model_detection.py.
 func foreign() []arch.Foreign {
 	return []arch.Foreign{
 		{Name: "a LoRA, not a model (add it to a model with deploy --lora)", Markers: []string{"lora_"}, Alone: true},

@@ -10,18 +10,17 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Builder writes one graph. It panics on a value or weight it was not given,
-// which is a mistake in a family's file; graph.Validate finds the rest.
+// Builder builds one graph. It panics on an unknown value or weight, which is a bug in a family's code.
+// graph.Validate finds all other mistakes.
 type Builder struct {
 	Graph graph.Graph
-	// Unbiased says that linears have a weight alone.
+	// Unbiased is set if linears have no bias.
 	Unbiased bool
-	// Prefix stands before the names of values that nodes make, so that a part may
-	// stand twice in a graph.
+	// Prefix precedes the names of the values that nodes compute, so that a part can occur twice in a graph.
 	Prefix string
 }
 
-// Val is a value of the graph under way.
+// Val identifies a value of the graph that is being built.
 type Val = graph.ValueID
 
 // Shape lists extents.
@@ -32,7 +31,7 @@ func (b *Builder) value(name string, k graph.Kind, s []graph.Expr) Val {
 	return Val(len(b.Graph.Values) - 1)
 }
 
-// Input adds a value that the graph is given.
+// Input adds an input of the graph.
 func (b *Builder) Input(v graph.Value) Val {
 	id := b.value(v.Name, v.Kind, v.Shape)
 	b.Graph.Inputs = append(b.Graph.Inputs, id)
@@ -49,7 +48,7 @@ func (b *Builder) Constant(c graph.Constant) Val {
 // Output adds results, in order.
 func (b *Builder) Output(ids ...Val) { b.Graph.Outputs = append(b.Graph.Outputs, ids...) }
 
-// Tap names values that verification looks at.
+// Tap exposes values for verification.
 func (b *Builder) Tap(name string, layout graph.TapLayout, ids ...Val) {
 	b.Graph.Taps = append(b.Graph.Taps, graph.Tap{Name: name, Values: ids, Layout: layout})
 }
@@ -72,13 +71,12 @@ func (b *Builder) Like(op graph.Op, a graph.Attrs, name string, in ...Val) Val {
 	return b.Node(op, a, name, v.Kind, v.Shape, in...)
 }
 
-// Cast gives x another kind.
+// Cast converts x to another kind.
 func (b *Builder) Cast(name string, k graph.Kind, x Val) Val {
 	return b.Node(graph.OpCast, graph.Attrs{}, name, k, b.Graph.Values[x].Shape, x)
 }
 
-// Linear is named after its weights: prefix.weight [n,k] and, unless the model
-// has none, prefix.bias [n].
+// Linear adds a linear layer with the weights PREFIX.weight [n,k] and, unless Unbiased is set, PREFIX.bias [n].
 func (b *Builder) Linear(name, prefix string, n, k int64, x Val) Val {
 	v := b.Graph.Values[x]
 	s := slices.Clone(v.Shape)
@@ -92,14 +90,14 @@ func (b *Builder) Linear(name, prefix string, n, k int64, x Val) Val {
 	return out
 }
 
-// RMSNorm has one weight of the given name over the last n elements.
+// RMSNorm adds an RMS norm over the last n elements, with the named weight.
 func (b *Builder) RMSNorm(name, weight string, eps float64, n int64, x Val) Val {
 	out := b.Like(graph.OpRMSNorm, graph.Attrs{Eps: eps}, name, x)
 	b.Graph.Nodes[len(b.Graph.Nodes)-1].Weights = []graph.WeightID{b.weight(weight, n)}
 	return out
 }
 
-// Split cuts x along axis into parts of the given names and extents.
+// Split splits x along axis into parts of the given names and extents.
 func (b *Builder) Split(x Val, axis int, names []string, extents ...graph.Expr) []Val {
 	v := b.Graph.Values[x]
 	outs := make([]Val, len(names))
@@ -112,7 +110,7 @@ func (b *Builder) Split(x Val, axis int, names []string, extents ...graph.Expr) 
 	return outs
 }
 
-// Concat joins values along axis, which is extent long then.
+// Concat concatenates values along axis. extent is the result's size along that axis.
 func (b *Builder) Concat(name string, axis int, extent graph.Expr, in ...Val) Val {
 	v := b.Graph.Values[in[0]]
 	s := slices.Clone(v.Shape)
@@ -120,7 +118,7 @@ func (b *Builder) Concat(name string, axis int, extent graph.Expr, in ...Val) Va
 	return b.Node(graph.OpConcat, graph.Attrs{Axis: axis}, name, v.Kind, s, in...)
 }
 
-// Reshape reads x as of another shape.
+// Reshape gives x another shape.
 func (b *Builder) Reshape(name string, s []graph.Expr, x Val) Val {
 	return b.Node(graph.OpReshape, graph.Attrs{}, name, b.Graph.Values[x].Kind, s, x)
 }

@@ -12,15 +12,15 @@ import (
 // maxRefCells bounds a side of a reference latent.
 const maxRefCells = 512
 
-// RefDim is a dimension of reference latent k: h and w are its cells, H2 and W2
-// its rows and columns of tokens.
+// RefDim returns a dimension of reference latent k. h and w count its cells, and H2 and W2 its rows and columns of
+// tokens.
 func RefDim(k int, name string) graph.Expr { return graph.D(fmt.Sprintf("ref%d_%s", k, name)) }
 
-// RefTokens is the number of tokens of reference k.
+// RefTokens returns the number of tokens of reference k.
 func RefTokens(k int) graph.Expr { return graph.Product(RefDim(k, "H2"), RefDim(k, "W2")) }
 
-// RefSizes are the dimensions of n reference latents, each of which may be left
-// out, in cells of so many pixels and patches of so many cells.
+// RefSizes declares the dimensions of n optional reference latents. pixels is the side of a cell, and patch is the
+// side of a patch in cells.
 func RefSizes(n int, patch, pixels int64) (dims []graph.Dim) {
 	for k := range n {
 		ref := func(name string) string { return fmt.Sprintf("ref%d_%s", k, name) }
@@ -35,10 +35,10 @@ func RefSizes(n int, patch, pixels int64) (dims []graph.Dim) {
 	return dims
 }
 
-// RefCells are the dimensions of n reference latents of which each cell is a token, and
-// how many tokens each has.
+// RefCells declares the dimensions of n reference latents in which each cell is a token, and returns each one's
+// number of tokens.
 func RefCells(n int, pixels int64) (dims []graph.Dim, tokens []graph.Expr) {
-	const most = 256 // cells of a side
+	const most = 256 // cells per side
 	for k := range n {
 		side := func(name, word string) graph.Dim {
 			return graph.Dim{Name: fmt.Sprintf("ref%d_%s", k, name), Max: most, Request: fmt.Sprintf("ref%d_%s", k, word), Unit: pixels}
@@ -49,19 +49,18 @@ func RefCells(n int, pixels int64) (dims []graph.Dim, tokens []graph.Expr) {
 	return dims, tokens
 }
 
-// RefCellsOf is the number of cells of reference k.
+// RefCellsOf returns the number of cells of reference k.
 func RefCellsOf(k int) graph.Expr { return graph.Product(RefDim(k, "h"), RefDim(k, "w")) }
 
-// RefOffsets are where n reference latents begin that lie on one canvas: each
-// stands beside all before it, or below if that keeps the whole lower.
-// ref<k>_down and ref<k>_right are that place of all but the first, in cells, and
-// reach<k>_h, reach<k>_w how far those before it go (ComfyUI
+// RefOffsets declares the positions of n reference latents on one canvas. Each is placed to the right of all
+// earlier ones, or below them if that keeps the canvas smaller. For k ≥ 1, ref<k>_down and ref<k>_right are its
+// offset in cells, and reach<k>_h and reach<k>_w are the extent of the earlier ones (ComfyUI
 // comfy/ldm/flux/model.py).
 func RefOffsets(n int) (dims []graph.Dim) {
 	for k := 1; k < n; k++ {
 		name := func(format string) string { return fmt.Sprintf(format, k) }
 		before := func(format string) graph.Expr { return graph.D(fmt.Sprintf(format, k-1)) }
-		reachH, reachW := RefDim(0, "h"), RefDim(0, "w") // of the first, which begins at 0
+		reachH, reachW := RefDim(0, "h"), RefDim(0, "w") // the first reference is at offset 0
 		if k > 1 {
 			reachH = graph.Max(before("reach%d_h"), graph.Sum(before("ref%d_down"), RefDim(k-1, "h")))
 			reachW = graph.Max(before("reach%d_w"), graph.Sum(before("ref%d_right"), RefDim(k-1, "w")))
@@ -77,22 +76,21 @@ func RefOffsets(n int) (dims []graph.Dim) {
 	return dims
 }
 
-// AnyRefs is the dimension refs: 1 where a request has reference tokens, which S_ref
-// counts.
+// AnyRefs declares the dimension refs. It is 1 if a request has reference tokens, which S_ref counts, and
+// otherwise 0.
 func AnyRefs() graph.Dim {
 	one := graph.IfGreater(graph.D("S_ref"), graph.Int(0), graph.Int(1), graph.Int(0))
 	return graph.Dim{Name: "refs", Derived: &one}
 }
 
-// RefLevels counts the noise levels that references take: one for each request that
-// has any.
+// RefLevels returns the number of noise levels for references: one per request if there are any.
 func RefLevels() graph.Expr { return graph.Product(graph.D("B"), graph.D("refs")) }
 
-// Levels counts those of the requests and, behind them, of their references.
+// Levels returns the number of all noise levels. Those of the references follow those of the requests.
 func Levels() graph.Expr { return graph.Sum(graph.D("B"), RefLevels()) }
 
-// OfLevels are two constants of Levels numbers: the request of each, and what is
-// left of its noise level, kept times as much for references.
+// OfLevels returns two constants with one number per noise level: the index of its request, and the factor on that
+// request's level. The factor is 1 for requests, and kept for references.
 func OfLevels(kept graph.Expr) (requests, left graph.Constant) {
 	level := func(name string, axis int, of, ofRefs graph.Expr) graph.Constant {
 		stretch := func(n, start graph.Expr) graph.Positions {
@@ -103,22 +101,21 @@ func OfLevels(kept graph.Expr) (requests, left graph.Constant) {
 	return level("request", 0, graph.Int(0), graph.Int(0)), level("kept", -1, graph.Int(1), kept)
 }
 
-// LevelsOf are the Levels of noise levels v [B], by the constants of OfLevels.
+// LevelsOf expands the noise levels v [B] to all Levels, with the constants from OfLevels.
 func (b *Builder) LevelsOf(v, requests, left Val) Val {
 	all := b.Node(graph.OpTake, graph.Attrs{}, "levels.all", graph.F32, Shape(Levels()), requests, v)
 	return b.Like(graph.OpMul, graph.Attrs{}, "levels", all, left)
 }
 
-// Apart cuts x [B,S,D] into its first tokens, own of them, and those of references,
-// [RefLevels,S_ref,D], which are modulated on their own. It is empty where there are
-// none.
+// Apart splits x [B,S,D] into its first own tokens and the reference tokens [RefLevels,S_ref,D], which are
+// modulated separately. The second part is empty if there are no references.
 func (b *Builder) Apart(name string, own graph.Expr, x Val) []Val {
 	parts := b.Split(x, 1, []string{name + ".x", name + ".ref"}, own, graph.D("S_ref"))
 	width := b.Graph.Values[x].Shape[2]
 	return []Val{parts[0], b.Reshape(name+".refs", Shape(RefLevels(), graph.D("S_ref"), width), parts[1])}
 }
 
-// Together is the inverse of Apart, for so many tokens in all.
+// Together is the inverse of Apart. tokens is the total number of tokens.
 func (b *Builder) Together(name string, tokens graph.Expr, parts []Val) Val {
 	width := b.Graph.Values[parts[0]].Shape[2]
 	return b.Concat(name, 1, tokens, parts[0], b.Reshape(name+".ref", Shape(graph.D("B"), graph.D("S_ref"), width), parts[1]))
