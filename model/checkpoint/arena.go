@@ -15,34 +15,33 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// readChunk is the length of one pread of a long run of bytes: long enough
-// that the system call and the seek do not show, short enough to share.
+// readChunk is the length of one pread in a long range. It is large enough to amortise the system call and the
+// seek, and small enough to divide the work among workers.
 const readChunk = 8 << 20
 
-// Span is bytes of a file and where they go in an arena.
+// Span is a byte range of a file with its destination in an arena.
 type Span struct {
 	Part   int
 	Offset int64 // within the part
 	Size   int64
 	At     int64 // in the arena
-	Rows   Rows  // none: the bytes are one row
+	Rows   Rows  // zero for a single contiguous range
 }
 
-// Rows says how many there are of a Span, such as some columns of a matrix: each has the
-// span's size.
+// Rows repeats a Span at regular intervals, as for some columns of a matrix. Each row has the span's size.
 type Rows struct {
 	Count  int64
-	Stride int64 // from one to the next in the file
-	Step   int64 // in the arena
+	Stride int64 // bytes from one row to the next in the file
+	Step   int64 // the same in the arena
 }
 
-// end is where the span ends in the arena.
+// end returns the span's end offset in the arena.
 func (s *Span) end() int64 { return s.At + s.Size + max(0, s.Rows.Count-1)*s.Rows.Step }
 
-// extent is what lies between its first and its last byte in the file.
+// extent returns the distance from the span's first byte to its end in the file.
 func (s *Span) extent() int64 { return s.Size + max(0, s.Rows.Count-1)*s.Rows.Stride }
 
-// read brings the bytes of all rows with what lies between them, through a buffer.
+// read copies the span into the arena. Several rows are read at once, with their gaps, into the buffer through.
 func (s *Span) read(f File, arena []byte, through *[]byte) error {
 	if s.Rows.Count < 2 {
 		return f.ReadPart(arena[s.At:s.At+s.Size], s.Part, s.Offset)
@@ -61,9 +60,8 @@ func (s *Span) read(f File, arena []byte, through *[]byte) error {
 	return nil
 }
 
-// Pack places tensors one after the other in the order of the file, each at a
-// multiple of align (a power of two; 1 for none), and says how long the arena
-// must be. Span i is of tensor i.
+// Pack lays out tensors consecutively in file order, each at a multiple of align, which must be a power of two. It
+// returns one span per tensor, in the order of tensors, and the size of the arena.
 func Pack(tensors []Tensor, align int64) ([]Span, tensor.Bytes) {
 	order := make([]int, len(tensors))
 	for i := range order {
@@ -83,9 +81,9 @@ func Pack(tensors []Tensor, align int64) ([]Span, tensor.Bytes) {
 	return spans, tensor.Bytes(end)
 }
 
-// ReadArena fills arena by the spans: neighbours in both file and arena are
-// read together, and so are rows; long runs in preads of 8 MiB, workers of them at a time. It
-// returns when all reads have ended, with the first error.
+// ReadArena reads the spans into arena. It coalesces spans that are adjacent in both the file and the arena, and
+// splits long ones into preads of about 8 MiB. Up to workers reads run concurrently. It waits for all of them, and
+// returns the first error.
 func ReadArena(ctx context.Context, f File, arena []byte, spans []Span, workers int) error {
 	for _, s := range spans {
 		if s.At < 0 || s.Size < 0 || s.At > int64(len(arena)) || s.Size > int64(len(arena))-s.At || s.end() > int64(len(arena)) {
@@ -136,7 +134,7 @@ func coalesce(spans []Span) []Span {
 	return out
 }
 
-// chunks cuts spans at readChunk; a rest shorter than half stays with its last.
+// chunks splits spans into reads of readChunk bytes. A remainder of up to half that size joins the last read.
 func chunks(spans []Span) []Span {
 	var out []Span
 	for _, s := range spans {

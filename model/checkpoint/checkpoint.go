@@ -29,24 +29,24 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// File is an open checkpoint of any format. Reads may run at the same time.
+// File is an open checkpoint of any format. It is safe for concurrent reads.
 type File interface {
 	Path() string
 	Size() tensor.Bytes // of all parts
-	Tensors() []Tensor  // in the order of the file
+	Tensors() []Tensor  // in file order
 	Lookup(name string) (Tensor, bool)
-	Metadata() map[string]string // its text values
+	Metadata() map[string]string // only the values that are strings
 	// ReadAt fills dst with the bytes of t that begin at offset within it.
 	ReadAt(dst []byte, t Tensor, offset int64) error
 	// ReadPart fills dst from a position within a part of the file.
 	ReadPart(dst []byte, part int, offset int64) error
 	QuickID() (string, error)
-	// Reopen opens the same checkpoint once more, which may have changed meanwhile.
+	// Reopen opens the checkpoint again. Its files may have changed in the meantime.
 	Reopen() (File, error)
 	Close() error
 }
 
-// Opener gives the bytes of one of a checkpoint's files by its path.
+// Opener opens one of a checkpoint's files by its path.
 type Opener func(path string) (source.Opened, error)
 
 // Tensor is an entry of a checkpoint. Shape is row-major, outermost first.
@@ -54,25 +54,24 @@ type Tensor struct {
 	Name   string
 	DType  tensor.DType
 	Shape  tensor.Shape
-	Part   int   // of a checkpoint split over several files; 0 otherwise
+	Part   int   // index of its file in a split checkpoint, or 0
 	Offset int64 // of its first byte within the part
 	Size   tensor.Bytes
 	quantised.Form
 }
 
-// ErrUnsupported is a sound file of a version, byte order or type that this
-// build does not read.
+// ErrUnsupported matches the error for a valid file with a version, byte order or type that this build does not
+// read.
 var ErrUnsupported = source.ErrUnsupported
 
-// Open finds the format by the file's first bytes. Of a checkpoint that was
-// split (NAME-00001-of-00003.gguf) it takes the first part and opens all; one
-// that is missing is named. Quantised weights of safetensors are tensors of their
-// own dtypes. Close the File after use.
+// Open opens a checkpoint, and detects its format from the first bytes. For a split checkpoint, path must be the
+// first part, such as NAME-00001-of-00003.gguf. All parts are opened, and the error names a missing one. Quantised
+// safetensors weights appear as single tensors with their own dtypes. The caller must close the File.
 func Open(path string) (File, error) {
 	return OpenFrom(path, func(path string) (source.Opened, error) { return source.Open(path) })
 }
 
-// OpenFrom is Open of a checkpoint whose bytes open gives.
+// OpenFrom is like Open, but opens the files with open.
 func OpenFrom(path string, open Opener) (File, error) {
 	name, err := splitName(path)
 	if err != nil {
@@ -126,13 +125,12 @@ func openPart(open Opener, path string, i, n int) (part, error) {
 	return ofGGUF(f), nil
 }
 
-// isGGUF says whether a file is GGUF or, by its name, was meant to be, unless it
-// begins as a safetensors file does. Whatever else it is goes to the safetensors
-// reader, as that format has no magic.
+// isGGUF reports whether a file has the GGUF magic, or has a .gguf name and does not begin like a safetensors
+// file. All other files go to the safetensors reader, because that format has no magic.
 func isGGUF(path string, src source.Source) (bool, error) {
 	var begin [9]byte                                                             // a safetensors file's header length, and its first character
-	if _, err := src.ReadAt(begin[:], 0); err != nil && !errors.Is(err, io.EOF) { // too short: its reader says so
-		return false, err // which names the file
+	if _, err := src.ReadAt(begin[:], 0); err != nil && !errors.Is(err, io.EOF) { // the format's reader reports a short file
+		return false, err // the error already names the file
 	}
 	if string(begin[:4]) == "GGUF" {
 		return true, nil
@@ -174,22 +172,22 @@ func ofGGUF(f *gguf.File) part {
 	return p
 }
 
-// Safetensors is an open safetensors file as a File, which then owns it.
+// Safetensors wraps an open safetensors file as a File, which takes ownership of it.
 func Safetensors(f *safetensors.File) File {
 	c := &file{byName: map[string]int{}}
-	_ = c.add(ofSafetensors(f)) // one file has no name twice
+	_ = c.add(ofSafetensors(f)) // a single file has no duplicate names
 	return c
 }
 
 // file is a checkpoint of one or more parts.
 type file struct {
-	open    Opener // nil: Safetensors made it
+	open    Opener // nil if Safetensors created it
 	parts   []part
 	tensors []Tensor
 	byName  map[string]int
 }
 
-// add takes the next part, and owns it even when it refuses it.
+// add appends the next part. It takes ownership of the part even if it fails.
 func (c *file) add(p part) error {
 	i := len(c.parts)
 	c.parts = append(c.parts, p)
@@ -204,7 +202,7 @@ func (c *file) add(p part) error {
 	return nil
 }
 
-// Path is that of the first part.
+// Path returns the path of the first part.
 func (c *file) Path() string { return c.parts[0].Path() }
 
 func (c *file) Size() (n tensor.Bytes) {
@@ -224,8 +222,8 @@ func (c *file) Lookup(name string) (Tensor, bool) {
 	return c.tensors[i], true
 }
 
-// Metadata is that of all parts; of a key in several the first one counts, but
-// what they say of their layers is joined.
+// Metadata returns the metadata of all parts. For a duplicate key the first part wins, except that the
+// descriptions of quantised layers are merged.
 func (c *file) Metadata() map[string]string {
 	out := map[string]string{}
 	all := make([]map[string]string, len(c.parts))
@@ -260,7 +258,7 @@ func (c *file) ReadPart(dst []byte, part int, offset int64) error {
 	return c.parts[part].ReadRange(dst, offset)
 }
 
-// QuickID is that of the file's format; of several parts the BLAKE3 of theirs.
+// QuickID returns the quick id of a single file, or the BLAKE3 hash of the ids of several parts.
 func (c *file) QuickID() (string, error) {
 	if len(c.parts) == 1 {
 		return c.parts[0].QuickID()
@@ -268,7 +266,7 @@ func (c *file) QuickID() (string, error) {
 	h := blake3.New()
 	var number [8]byte
 	binary.LittleEndian.PutUint64(number[:], uint64(len(c.parts)))
-	_, _ = h.WriteString("distorch quick id 1 parts") // a hash takes every write
+	_, _ = h.WriteString("distorch quick id 1 parts") // writes to a hash never fail
 	_, _ = h.Write(number[:])
 	for _, p := range c.parts {
 		id, err := p.QuickID()
@@ -280,7 +278,8 @@ func (c *file) QuickID() (string, error) {
 	return hex.EncodeToString(h.Sum(nil)), nil
 }
 
-// Reopen opens the parts by their paths; bytes that have none are never closed.
+// Reopen opens the parts again by their paths. A checkpoint without a path is in memory and stays usable after
+// Close, so it returns itself.
 func (c *file) Reopen() (File, error) {
 	switch {
 	case c.open != nil:

@@ -9,9 +9,8 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// unfoldKernels restores the kernels [out,in,t,h,w] of three-dimensional
-// convolutions in a GGUF file. ggml has four dimensions, so some writers store
-// them as [out·in,t,h,w]. The length of the layer's bias tells out.
+// unfoldKernels restores the kernels [out,in,t,h,w] of three-dimensional convolutions in a GGUF file. ggml has
+// four dimensions, so some writers store them as [out·in,t,h,w]. The length of the layer's bias gives out.
 func unfoldKernels(tensors []Tensor) {
 	outputs := map[string]int64{}
 	for _, t := range tensors {

@@ -12,17 +12,16 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// madePart is the part of a quantised checkpoint in which tensors lie that are
-// made when they are read: none of its files.
+// madePart is the virtual part of a quantised checkpoint. Its tensors are computed when they are read.
 const madePart = 1 << 29
 
-// quantisedFile shows a checkpoint's quantised weights as tensors of their own
-// dtypes and hides what stands beside them.
+// quantisedFile presents each quantised weight of a checkpoint as one tensor with its own dtype, and hides the
+// auxiliary tensors such as scales.
 type quantisedFile struct {
-	File    // as it is
+	File    // the unmodified file
 	tensors []Tensor
-	byName  map[string]Tensor // with copies
-	made    []madeTensor      // in the order of their offsets
+	byName  map[string]Tensor // including the converted copies
+	made    []madeTensor      // sorted by offset
 }
 
 type madeTensor struct {
@@ -53,8 +52,7 @@ func (q *quantisedFile) readLayout() ([]quantised.Tensor, *quantised.Layout, err
 	return all, layout, err
 }
 
-// showQuantised is f, or a view of f where it has quantised weights. It owns f
-// unless it fails.
+// showQuantised returns a view of f if it has quantised weights, and otherwise f. On success, the result owns f.
 func showQuantised(f File) (File, error) {
 	if f.Metadata()[plainKey] != "" {
 		return f, nil
@@ -102,8 +100,8 @@ func showQuantised(f File) (File, error) {
 	return q, nil
 }
 
-// Raw are the tensors of a checkpoint as its files have them, those of which others
-// are made when they are read among them.
+// Raw returns the tensors of a checkpoint as its files store them, including the codes and scales of quantised
+// weights.
 func Raw(f File) []Tensor {
 	if q, ok := f.(*quantisedFile); ok {
 		return q.File.Tensors()
@@ -111,7 +109,7 @@ func Raw(f File) []Tensor {
 	return f.Tensors()
 }
 
-// make gives a made tensor its place.
+// make assigns a computed tensor its offset in madePart.
 func (q *quantisedFile) make(t Tensor, w *quantised.Weight) (Tensor, error) {
 	n, err := t.Shape.Bytes(t.DType)
 	if err != nil {
@@ -128,7 +126,7 @@ func (q *quantisedFile) make(t Tensor, w *quantised.Weight) (Tensor, error) {
 	return t, nil
 }
 
-// raw reads a tensor of the file as it is.
+// raw reads a tensor as the file stores it.
 func (q *quantisedFile) raw(dst []byte, name string, offset int64) error {
 	t, ok := q.File.Lookup(name)
 	if !ok {

@@ -11,18 +11,18 @@ import (
 	"strings"
 )
 
-// maxParts bounds the files of one checkpoint; real ones have up to a few dozen.
+// maxParts limits the files of one checkpoint. Real checkpoints have up to a few dozen.
 const maxParts = 1024
 
 // split is the name of a checkpoint that may be split over several files.
 type split struct {
-	stem  string // in front of -00001-of-00003
+	stem  string // the text before -00001-of-00003
 	ext   string // ".gguf"
 	part  int    // from 0
-	parts int    // 1 where the name is not of this form
+	parts int    // 1 if the name does not have this form
 }
 
-// path is the path of part i.
+// path returns the path of part i.
 func (s split) path(i int) string {
 	if s.parts == 1 {
 		return s.stem + s.ext
@@ -30,8 +30,8 @@ func (s split) path(i int) string {
 	return fmt.Sprintf("%s-%05d-of-%05d%s", s.stem, i+1, s.parts, s.ext)
 }
 
-// splitOf reads NAME-00001-of-00003.EXT, as Hugging Face and llama.cpp name the
-// parts of a checkpoint. Every other name is one file.
+// splitOf parses NAME-00001-of-00003.EXT, as Hugging Face and llama.cpp name the parts of a checkpoint. Any other
+// name is a single file.
 func splitOf(path string) split {
 	ext := filepath.Ext(path)
 	rest := strings.TrimSuffix(path, ext)
@@ -48,7 +48,7 @@ func splitOf(path string) split {
 	return split{stem: rest, ext: ext, parts: 1}
 }
 
-// splitName is splitOf of a path that may be opened: a whole or a first part.
+// splitName is like splitOf, but fails unless the path is a single file or a first part.
 func splitName(path string) (split, error) {
 	s := splitOf(path)
 	switch {
@@ -60,16 +60,15 @@ func splitName(path string) (split, error) {
 	return s, nil
 }
 
-// extensions are the endings of checkpoints' names, in lower case.
+// extensions returns the file extensions of checkpoints, in lower case.
 func extensions() []string { return []string{".safetensors", ".sft", ".gguf"} }
 
-// Named says whether a file is a checkpoint by its name, and a whole one or the
-// first part.
+// Named reports whether a path has a checkpoint's extension, and is a single file or a first part.
 func Named(path string) bool {
 	return slices.Contains(extensions(), strings.ToLower(filepath.Ext(path))) && splitOf(path).part == 0
 }
 
-// Stem is a checkpoint's name without its ending and the number of its part.
+// Stem returns a checkpoint's path without its extension and part number.
 func Stem(path string) string {
 	if !slices.Contains(extensions(), strings.ToLower(filepath.Ext(path))) {
 		return path
@@ -77,8 +76,8 @@ func Stem(path string) string {
 	return splitOf(path).stem
 }
 
-// Parts are the paths of all files of the checkpoint that begins at path, which
-// need not exist; nil for a part that is not the first.
+// Parts returns the paths of all files of the checkpoint that begins at path, which need not exist. It returns nil
+// for a part that is not the first.
 func Parts(path string) []string {
 	s, err := splitName(path)
 	if err != nil {

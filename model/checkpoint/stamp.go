@@ -13,22 +13,21 @@ import (
 	"github.com/distorch/distorch/internal/base/fileid"
 )
 
-// Stamp tells a checkpoint on disk from what it was, without reading it.
-type Stamp []FileStamp // of its parts, in order
+// Stamp detects changes to a checkpoint on disk without reading its content.
+type Stamp []FileStamp // one per part, in order
 
-// FileStamp is what the file system says of one file.
+// FileStamp is the file system's metadata of one file.
 type FileStamp struct {
 	Path     string `json:"path"`
 	Bytes    int64  `json:"bytes"`
 	Modified int64  `json:"modified"`        // nanoseconds since 1970
-	Inode    uint64 `json:"inode,omitempty"` // 0 where the system has none
-	// Changed is when anything of the file was changed, its time included, which
-	// programs that copy set back; 0 where the system does not say.
+	Inode    uint64 `json:"inode,omitempty"` // 0 if the system has none
+	// Changed is the time of the last change to the file or its metadata (ctime). Unlike Modified, it cannot be
+	// set back by a program that copies files. It is 0 if the system does not report it.
 	Changed int64 `json:"changed,omitempty"`
 }
 
-// StampOf looks at a checkpoint with all its parts, of which the path is the
-// first.
+// StampOf returns the stamp of all parts of the checkpoint that begins at path.
 func StampOf(path string) (Stamp, error) {
 	parts := Parts(path)
 	if len(parts) == 0 {
@@ -46,7 +45,7 @@ func StampOf(path string) (Stamp, error) {
 	return out, nil
 }
 
-// Bytes is the size of all parts.
+// Bytes returns the size of all parts.
 func (s Stamp) Bytes() (n int64) {
 	for _, f := range s {
 		n += f.Bytes
@@ -54,11 +53,10 @@ func (s Stamp) Bytes() (n int64) {
 	return n
 }
 
-// Equal says whether the files are the same ones, untouched in every way.
+// Equal reports whether both stamps are identical in every field.
 func (s Stamp) Equal(t Stamp) bool { return slices.Equal(s, t) }
 
-// ChangedError is a checkpoint that is not the one any more that it was when it
-// was opened.
+// ChangedError reports that a checkpoint's file has changed since it was opened.
 type ChangedError struct {
 	Path string
 	What string // "it was removed"
@@ -68,8 +66,8 @@ func (e *ChangedError) Error() string {
 	return fmt.Sprintf("%s was changed while it was in use: %s; it is read again when it stops changing", e.Path, e.What)
 }
 
-// Check looks again: a *ChangedError says what has happened to the files. Their
-// owner, mode and links may change.
+// Check returns a *ChangedError if a file was removed, replaced, resized or written to. Its owner, mode and links
+// may change.
 func (s Stamp) Check() error {
 	for _, was := range s {
 		info, err := os.Stat(was.Path)

@@ -11,8 +11,8 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// expand writes the values of src, all of whose dtypes have whole bytes, to dst.
-// All are exact but integers beyond 2^53.
+// expand converts the elements of src to float64. Their dtype must have whole bytes. The conversion is exact,
+// except for integers beyond 2^53.
 func expand(dst []float64, src []byte, d tensor.DType) error {
 	order := binary.LittleEndian
 	switch d {
@@ -48,7 +48,7 @@ func widen[T int8 | uint8 | int16 | uint16 | int32 | uint32 | int64 | uint64 | f
 	}
 }
 
-// floats is expand by way of float32, which holds all of these exactly.
+// floats is expand for the dtypes that float32 holds exactly.
 func floats(dst []float64, src []byte, d tensor.DType) error {
 	if !d.Float() || d.Blocked() {
 		return fmt.Errorf("%v has no values that can be compared", d)

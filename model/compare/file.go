@@ -13,7 +13,7 @@ import (
 	"github.com/distorch/distorch/model/source"
 )
 
-// Kind is what a file is, told by its first bytes.
+// Kind is a file's format, as detected from its first bytes.
 type Kind string
 
 // The kinds.
@@ -23,22 +23,22 @@ const (
 	JPEG        Kind = "JPEG"
 )
 
-// File is one side: a file of tensors, or a picture.
+// File is one side of a comparison: a file of tensors, or an image.
 type File struct {
 	Kind    Kind
-	Tensors *safetensors.File // of Safetensors
+	Tensors *safetensors.File // set for the kind Safetensors
 	Picture *Picture
 }
 
-// Names of the tensors of a file of a latent: in the model's space, as `distorch
-// run --save-latent` writes it, and in the VAE's, as ComfyUI's SaveLatent does.
+// The tensor names in a latent file. `distorch run --save-latent` writes the first, in the model's space.
+// ComfyUI's SaveLatent writes the second, in the VAE's space.
 const (
 	latentName    = "latent"
 	vaeLatentName = "latent_tensor"
 )
 
-// kindOf tells a file by its first bytes; everything that is known to be
-// something else is an error.
+// kindOf detects a file's format from its first bytes. It returns an error for the other formats that it
+// recognises.
 func kindOf(src source.Source) (Kind, error) {
 	first := make([]byte, min(src.Size(), 8))
 	if n, err := src.ReadAt(first, 0); n < len(first) {
@@ -57,8 +57,8 @@ func kindOf(src source.Source) (Kind, error) {
 	return Safetensors, nil
 }
 
-// Open tells what src is and reads its header, or the whole of a picture. src
-// must stay as it is while the File is used.
+// Open detects the format of src, and reads its header or decodes the whole image. src must not change while the
+// File is in use.
 func Open(src source.Source) (*File, error) { return open(src, maxPixels) }
 
 func open(src source.Source, pixels int64) (*File, error) {
@@ -83,19 +83,19 @@ func open(src source.Source, pixels int64) (*File, error) {
 	return &File{Kind: kind, Picture: p}, nil
 }
 
-// Pair is a tensor of both files, or the pictures.
+// Pair is the same tensor or image from both files.
 type Pair struct{ A, B Tensor }
 
-// Matched says what of two files is compared with what.
+// Matched lists the tensors of two files that are compared, and those that only one file has.
 type Matched struct {
-	Pairs        []Pair // in the order of names, numbers in them by their value
+	Pairs        []Pair // sorted by name, see [Order]
 	OnlyA, OnlyB []string
 	Notes        []string
 }
 
-// Match pairs the tensors of two files by name: all of them, or those named. Of
-// two files of latents it takes the tensor latent where both have it, and
-// latent_tensor otherwise. Empty tensors that both have are left out.
+// Match pairs the tensors of two files by name. If only is not empty, it takes just those. For two latent files it
+// takes the tensor latent if both have it, and otherwise latent_tensor. Tensors that are empty in both files are
+// omitted unless they are named.
 func Match(a, b *File, only []string) (Matched, error) {
 	switch {
 	case (a.Picture == nil) != (b.Picture == nil):

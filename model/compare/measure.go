@@ -17,17 +17,15 @@ type Tensor struct {
 	Name  string
 	DType tensor.DType
 	Shape tensor.Shape
-	// Peak is what a picture's whitest white is; 0: the range of the values
-	// that are compared.
+	// Peak is the value of white in an image. 0 selects the range of the compared values.
 	Peak float64
-	// Planes says that SSIM means something for the last two dimensions.
+	// Planes is set if the last two dimensions are spatial, so that SSIM applies.
 	Planes bool
-	// Read fills dst with the bytes from an offset of the tensor's, which are
-	// little-endian and row-major.
+	// Read fills dst with the tensor's little-endian, row-major bytes, starting at offset.
 	Read func(dst []byte, offset int64) error
 }
 
-// FromFloat32s is a latent or a prediction in memory, [n,channels,height,width].
+// FromFloat32s returns the Tensor of a latent or prediction in memory, [n,channels,height,width].
 func FromFloat32s(name string, shape tensor.Shape, values []float32) Tensor {
 	raw := make([]byte, 4*len(values))
 	tensor.PutF32(raw, values)
@@ -37,7 +35,7 @@ func FromFloat32s(name string, shape tensor.Shape, values []float32) Tensor {
 // Float is a float64 that JSON writes as null where it is not finite.
 type Float float64
 
-// MarshalJSON writes what JSON has no number for as null.
+// MarshalJSON writes NaN and infinities as null.
 func (f Float) MarshalJSON() ([]byte, error) {
 	if v := float64(f); math.IsInf(v, 0) || math.IsNaN(v) {
 		return []byte("null"), nil
@@ -45,17 +43,17 @@ func (f Float) MarshalJSON() ([]byte, error) {
 	return json.Marshal(float64(f))
 }
 
-// Odd counts values that are no finite numbers.
+// Odd counts the values that are not finite.
 type Odd struct {
 	NaN int64 `json:"nan"`
 	Inf int64 `json:"inf"`
 }
 
-// Result is how far B is from A. Values that are not finite on both sides have
-// no part in the errors.
+// Result measures the difference between A and B. The errors cover only the elements that are finite on both
+// sides.
 type Result struct {
 	Values    int64 `json:"values"`
-	Differing int64 `json:"differing"`  // in their bits; where the dtypes differ, in their values
+	Differing int64 `json:"differing"`  // in their bits, or in their values if the dtypes differ
 	EqualBits bool  `json:"equal_bits"` // same dtype and no value differs
 	// MaxError is max|a-b|, at the index MaxAt, which is empty where it is 0.
 	MaxError Float   `json:"max_error"`
@@ -63,9 +61,8 @@ type Result struct {
 	// Relative is the L2 norm of a-b over that of b: 0 where a = b, infinite
 	// where b alone is all zero.
 	Relative Float `json:"relative_l2"`
-	// PSNR is 20 log10(peak / rms(a-b)) in dB, infinite where a = b. The peak is
-	// the pictures' largest value, or the range of the finite values of both
-	// tensors.
+	// PSNR is 20 log10(peak / rms(a-b)) in dB, and is infinite if a = b. The peak is the images' white, or the
+	// range of the finite values of both tensors.
 	PSNR Float `json:"psnr_db"`
 	Peak Float `json:"peak"`
 	SSIM Float `json:"ssim"` // 1 where a = b; NaN where it has no value, which NoSSIM explains
@@ -73,14 +70,12 @@ type Result struct {
 	NoSSIM string `json:"no_ssim,omitempty"`
 	A      Odd    `json:"not_finite_a"`
 	B      Odd    `json:"not_finite_b"`
-	// Unlike counts values that are not finite on one side and not the same on
-	// the other.
+	// Unlike counts the elements that are not finite on one side, and have another value on the other side.
 	Unlike int64 `json:"not_finite_on_one_side"`
 }
 
-// Within says whether B is as near to A as a tolerance asks: of the relative
-// L2; 0 asks for equal values, in their bits where the dtypes are the same.
-// A NaN or an infinity that is on one side alone is beyond any tolerance.
+// Within reports whether the relative L2 error is within a tolerance. A tolerance of 0 requires equal values, and
+// equal bits if the dtypes are the same. A NaN or an infinity on only one side exceeds every tolerance.
 func (r Result) Within(tolerance float64) bool {
 	if tolerance == 0 {
 		return r.Differing == 0
@@ -88,7 +83,7 @@ func (r Result) Within(tolerance float64) bool {
 	return r.Unlike == 0 && float64(r.Relative) <= tolerance
 }
 
-// ShapeError is two tensors of different shapes.
+// ShapeError reports two tensors of different shapes.
 type ShapeError struct {
 	Name string
 	A, B tensor.Shape
@@ -98,10 +93,10 @@ func (e *ShapeError) Error() string {
 	return fmt.Sprintf("%s has shape %v in A and %v in B; only equal shapes can be compared", e.Name, e.A, e.B)
 }
 
-// piece is how many elements are looked at at once.
+// piece is the number of elements that are compared at a time.
 const piece = 64 << 10
 
-// measure is a comparison under way.
+// measure is the state of a running comparison.
 type measure struct {
 	a, b       Tensor
 	rawA, rawB []byte
@@ -112,8 +107,8 @@ type measure struct {
 	maxAt      int64
 }
 
-// Tensors compares two tensors of one shape. Errors are *ShapeError, an error
-// of Read, or that of a dtype that is not stored as plain values.
+// Tensors compares two tensors of one shape. It returns a *ShapeError, an error from Read, or an error for a dtype
+// that is not stored as plain values.
 func Tensors(a, b Tensor) (Result, error) {
 	a, b = parts(a), parts(b)
 	if !a.Shape.Equal(b.Shape) {
@@ -137,7 +132,7 @@ func Tensors(a, b Tensor) (Result, error) {
 	return m.finish()
 }
 
-// parts is a tensor of complex numbers as one of their two parts each.
+// parts views a complex tensor as pairs of real and imaginary parts.
 func parts(t Tensor) Tensor {
 	if t.DType == tensor.C64 {
 		t.DType, t.Shape, t.Planes = tensor.F32, append(t.Shape.Clone(), 2), false
@@ -145,7 +140,7 @@ func parts(t Tensor) Tensor {
 	return t
 }
 
-// packed compares what has more than one element to a byte, by its bytes.
+// packed compares tensors whose elements do not have whole bytes, byte by byte.
 func packed(a, b Tensor, n int64) (Result, error) {
 	if a.DType != b.DType {
 		return Result{}, fmt.Errorf("%s is %v in A and %v in B; elements smaller than a byte are compared with their like alone", a.Name, a.DType, b.DType)
@@ -179,7 +174,7 @@ func (m *measure) read(at int64, n int) (err error) {
 	return nil
 }
 
-// elements reads n elements of t, in the given memory where that is enough.
+// elements reads n elements of t. It reuses the given buffers if they are large enough.
 func elements(t Tensor, raw []byte, values []float64, at int64, n int) ([]byte, []float64, error) {
 	size := t.DType.Size()
 	if cap(raw) < n*size {
@@ -228,14 +223,14 @@ func (m *measure) add(at int64) {
 		if d > float64(r.MaxError) {
 			r.MaxError, m.maxAt = Float(d), at+int64(i)
 		}
-		// Both lie behind what is still to be read of the same memory.
+		// Both slices reuse the input buffers, behind the read position.
 		diff, norm = append(diff, d), append(norm, b)
 	}
 	m.diff.add(diff)
 	m.norm.add(norm)
 }
 
-// same counts a piece whose two sides are the same.
+// same counts a piece that is identical on both sides.
 func (m *measure) same() {
 	norm := m.b64[:0]
 	for _, b := range m.b64 {
@@ -283,7 +278,7 @@ func (m *measure) finish() (Result, error) {
 	return *r, err
 }
 
-// index is where an element lies; empty for -1.
+// index converts a flat offset to an index per dimension. It is empty for -1.
 func index(at int64, shape tensor.Shape) []int64 {
 	if at < 0 {
 		return []int64{}
@@ -305,7 +300,7 @@ func (o *Odd) count(v float64) {
 
 func finite(v float64) bool { return !math.IsNaN(v) && !math.IsInf(v, 0) }
 
-// sum is the L2 norm of values that come in pieces.
+// sum accumulates the L2 norm of values that arrive in pieces.
 type sum struct {
 	n    int64
 	root float64

@@ -15,8 +15,8 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Names sorts the names of two lists, none of which has one twice, into those
-// of both and of one alone, each in the order of Order.
+// Names divides two lists of unique names into those in both, those only in a, and those only in b. Each result is
+// sorted by Order.
 func Names(a, b []string) (both, onlyA, onlyB []string) {
 	inB := make(map[string]bool, len(b))
 	for _, n := range b {
@@ -42,8 +42,7 @@ func Names(a, b []string) (both, onlyA, onlyB []string) {
 	return both, onlyA, onlyB
 }
 
-// Order orders names as people do: runs of digits by their value, so that
-// step.9 comes before step.10.
+// Order compares names in natural order, in which runs of digits compare by value. step.9 comes before step.10.
 func Order(a, b string) int {
 	x, y := a, b
 	for x != "" && y != "" {
@@ -63,7 +62,7 @@ func Order(a, b string) int {
 
 func digit(b byte) bool { return b >= '0' && b <= '9' }
 
-// run is the digits that s begins with, or what stands before the first.
+// run returns the leading digits of s, or else the text before its first digit.
 func run(s string) string {
 	i := 1
 	for i < len(s) && digit(s[i]) == digit(s[0]) {
@@ -74,8 +73,7 @@ func run(s string) string {
 
 var stepName = regexp.MustCompile(`(?i)(?:^|[^a-z])step[^a-z0-9]{0,2}([0-9]{1,9})(?:[^0-9]|$)`)
 
-// Step is the number of the step that a name says it is of: step.3,
-// cfg1.step.3, step-00003.latent.
+// Step returns the step number in a name such as step.3, cfg1.step.3 or step-00003.latent.
 func Step(name string) (int, bool) {
 	found := stepName.FindStringSubmatch(name)
 	if found == nil {

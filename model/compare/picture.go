@@ -16,7 +16,7 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// maxPixels bounds a picture: 8192x8192, which take 512 MiB at most.
+// maxPixels limits an image to 8192x8192 pixels, which take at most 512 MiB.
 const maxPixels = 1 << 26
 
 // Picture is a decoded PNG or JPEG.
@@ -25,7 +25,7 @@ type Picture struct {
 	form  form
 }
 
-// form is how a picture's values are stored.
+// form is an image's pixel format.
 type form struct {
 	channels int  // 1 grey, 3 colours, 4 with alpha
 	deep     bool // 16 bit
@@ -46,7 +46,7 @@ func (f form) dtype() tensor.DType {
 	return tensor.U8
 }
 
-// decode reads a picture of at most so many pixels.
+// decode reads an image, and rejects one that exceeds a number of pixels.
 func decode(src source.Source, kind Kind, most int64) (*Picture, error) {
 	config, picture := png.DecodeConfig, png.Decode
 	if kind == JPEG {
@@ -89,13 +89,13 @@ func colours(opaque bool) int {
 	return 4
 }
 
-// wider is a form that holds the values of both.
+// wider returns a format that holds the values of both.
 func wider(a, b form) form {
 	return form{max(a.channels, b.channels), a.deep || b.deep}
 }
 
-// tensor is the picture in a form, [channels, height, width]: colours are not
-// multiplied by alpha, and eight bits become sixteen by a factor of 257.
+// tensor returns the image as [channels, height, width] in a format. Colours are not premultiplied by alpha. Eight
+// bits are widened to sixteen by a factor of 257.
 func (p *Picture) tensor(f form) Tensor {
 	b := p.image.Bounds()
 	width, height := b.Dx(), b.Dy()
@@ -120,8 +120,7 @@ func (p *Picture) tensor(f form) Tensor {
 	}
 }
 
-// nrgba64 is exact for every form that PNG and JPEG have: none of them stores
-// colours that are multiplied by alpha.
+// nrgba64 converts a colour. It is exact for all formats of PNG and JPEG, none of which premultiplies alpha.
 func nrgba64(c color.Color) color.NRGBA64 {
 	switch c := c.(type) {
 	case color.NRGBA64:

@@ -18,13 +18,13 @@ const (
 	k2     = 0.03
 )
 
-// maxRow bounds a row, eleven of which are kept.
+// maxRow limits the length of a row, because eleven rows are buffered.
 const maxRow = 1 << 16
 
-// NoPlanes is why there is no SSIM of tensors that are no pictures.
+// NoPlanes is the value of Result.NoSSIM for tensors without spatial dimensions.
 const NoPlanes = "not a picture or a latent"
 
-// taps is the Gaussian, which adds up to 1.
+// taps returns the Gaussian weights, which add up to 1.
 func taps() (w [window]float64) {
 	total := 0.0
 	for i := range w {
@@ -38,9 +38,8 @@ func taps() (w [window]float64) {
 	return w
 }
 
-// ssim is the mean of SSIM over all windows that lie within a plane, and over
-// all planes: each channel counts alike. peak is L of the formula. Where it has
-// no value, the answer is NaN and why.
+// ssim returns the mean SSIM over all windows inside a plane and over all planes, with equal weights for the
+// channels. peak is the formula's L. If SSIM is undefined, it returns NaN and the reason.
 func (m *measure) ssim(peak float64) (mean float64, why string, err error) {
 	none := math.NaN()
 	if !m.a.Planes || !m.b.Planes || len(m.a.Shape) < 2 {
@@ -90,8 +89,8 @@ const (
 	moments
 )
 
-// plane is SSIM of a plane whose rows come one after another: each is weighted
-// along itself when it comes, and eleven of them down the plane.
+// plane computes the SSIM of a plane row by row, with a separable filter. Each row is filtered horizontally when
+// it arrives, and the last eleven rows are filtered vertically.
 type plane struct {
 	taps    [window]float64
 	c1, c2  float64

@@ -13,18 +13,17 @@ import (
 	"math"
 )
 
-// A latent has Channels channels, of which the first twelve hold 2x2 pixels of
-// three colours; DefaultSide is its height and width in training.
+// A latent has Channels channels, of which the first twelve hold 2x2 pixels in three colours. DefaultSide is its
+// height and width in training.
 const (
 	Channels    = 16
 	DefaultSide = 16
-	// Zoom is how much larger than its pixels a picture is shown.
+	// Zoom is the factor by which an image is enlarged for display.
 	Zoom = 8
 )
 
-// Decode is the picture of a latent [Channels, h, w] in the model's space, of
-// 2h by 2w pixels: channel rgb*4 + dy*2 + dx holds the colour of pixel
-// (2y+dy, 2x+dx), from -1 to 1.
+// Decode converts a latent [Channels, h, w] in the model's space to an image of 2h by 2w pixels. Channel rgb*4 +
+// dy*2 + dx holds the colour of pixel (2y+dy, 2x+dx), from -1 to 1.
 func Decode(latent []float32, h, w int) (*image.NRGBA, error) {
 	const largest = 4096
 	if h < 1 || w < 1 || h > largest || w > largest || len(latent) != Channels*h*w {
@@ -53,7 +52,7 @@ func level(v float32) uint8 {
 	return uint8(min(x, 255))
 }
 
-// Enlarge is img with each pixel made factor by factor.
+// Enlarge scales img by an integer factor, repeating each pixel.
 func Enlarge(img *image.NRGBA, factor int) *image.NRGBA {
 	b := img.Bounds()
 	out := image.NewNRGBA(image.Rect(0, 0, b.Dx()*factor, b.Dy()*factor))
@@ -65,8 +64,7 @@ func Enlarge(img *image.NRGBA, factor int) *image.NRGBA {
 	return out
 }
 
-// Sheet lays pictures of one size out in rows of columns on white, gap pixels
-// apart and half of it from the edge.
+// Sheet arranges images of one size in a grid on white. They are gap pixels apart, and half of that from the edge.
 func Sheet(pictures []*image.NRGBA, columns, gap int) (*image.NRGBA, error) {
 	if len(pictures) == 0 || columns < 1 || gap < 0 {
 		return nil, fmt.Errorf("demo sheet: %d pictures in %d columns", len(pictures), columns)
@@ -90,7 +88,7 @@ func EncodePNG(w io.Writer, img image.Image) error {
 	return (&png.Encoder{CompressionLevel: png.BestCompression}).Encode(w, img)
 }
 
-// SheetPrompts are the nine prompts of the demo's sheet.
+// SheetPrompts returns the nine prompts of the demo's sheet.
 func SheetPrompts() []string {
 	return []string{
 		"large red circle on blue", "small yellow square on purple", "large green triangle on white",

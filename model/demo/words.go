@@ -16,7 +16,7 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// The demo's texts are Tokens words, each Width wide.
+// A demo prompt has Tokens words, each of which is embedded in Width numbers.
 const (
 	Tokens = 5
 	Width  = 64
@@ -33,13 +33,13 @@ type Vocabulary struct {
 	position []float32 // [Tokens, Width]
 }
 
-// Conditioning is what the model is given for a text.
+// Conditioning is the model's input for a text.
 type Conditioning struct {
 	Context []float32 // [1, Tokens, Width]
 	Y       []float32 // [1, Width], the mean of Context's rows
 }
 
-// Words is the demo checkpoint's vocabulary, which is part of the binary.
+// Words returns the demo checkpoint's vocabulary, which is embedded in the program.
 func Words() (*Vocabulary, error) {
 	f, err := safetensors.Parse(bytes.NewReader(embedded))
 	if err != nil {
@@ -75,8 +75,7 @@ func Read(f *safetensors.File) (*Vocabulary, error) {
 	return v, nil
 }
 
-// Encode is the conditioning of a prompt of five words: size, colour, shape,
-// "on", background colour.
+// Encode returns the conditioning of a prompt of five words: size, colour, shape, "on" and background colour.
 func (v *Vocabulary) Encode(prompt string) (Conditioning, error) {
 	words := strings.Fields(strings.ToLower(prompt))
 	prompt = prompt[:min(len(prompt), 100)] // enough to recognise it in an error
@@ -91,7 +90,7 @@ func (v *Vocabulary) Encode(prompt string) (Conditioning, error) {
 	return v.encode(words), nil
 }
 
-// Unconditional is the conditioning of no text: five times "<pad>".
+// Unconditional returns the conditioning of the empty text, which is five times "<pad>".
 func (v *Vocabulary) Unconditional() Conditioning {
 	return v.encode(slices.Repeat([]string{pad}, Tokens))
 }
@@ -112,7 +111,7 @@ func (v *Vocabulary) encode(words []string) Conditioning {
 	return c
 }
 
-// nearest is the known word with the fewest edits to w; the first of several.
+// nearest returns the first known word with the smallest edit distance to w.
 func (v *Vocabulary) nearest(w string) string {
 	best, fewest := "", 1<<30
 	for _, known := range v.words {

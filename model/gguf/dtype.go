@@ -11,12 +11,12 @@ import (
 
 // typeFacts is a tensor type of the format (enum ggml_type).
 type typeFacts struct {
-	name    string // "" where the number never had a type
+	name    string // empty if the number was never assigned
 	dtype   tensor.DType
 	removed bool
 }
 
-// typeOf says what a tensor type's number means.
+// typeOf returns the tensor type with the number n.
 func typeOf(n uint32) typeFacts {
 	known := [...]typeFacts{
 		0: {name: "F32", dtype: tensor.F32}, 1: {name: "F16", dtype: tensor.F16},
@@ -47,11 +47,10 @@ func typeOf(n uint32) typeFacts {
 	return typeFacts{}
 }
 
-// mostTypes bounds the numbers that future types may have; larger ones are
-// damage.
+// mostTypes limits the numbers of future types. A larger number indicates a damaged file.
 const mostTypes = 200
 
-// dtypeOf is the dtype of a tensor type that this build reads.
+// dtypeOf returns the dtype of tensor type n, or an error if this build does not read it.
 func dtypeOf(n uint32, name string) (tensor.DType, error) {
 	t := typeOf(n)
 	switch {

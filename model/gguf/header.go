@@ -26,7 +26,7 @@ type Tensor struct {
 	Size   tensor.Bytes // of the data
 }
 
-// Keys that mean something to this reader.
+// The metadata keys that this reader interprets.
 const (
 	keyArchitecture = "general.architecture"
 	keyAlignment    = "general.alignment"
@@ -40,20 +40,20 @@ const (
 	maxAlignment     = 1 << 20
 	maxParts         = 1 << 16
 
-	// The least that an entry takes: a key, a type and a byte; a name, the
-	// number of dimensions, a type and an offset.
+	// The minimum sizes of entries. A pair has a key, a type and one byte. A tensor has a name, a number of
+	// dimensions, a type and an offset.
 	minPair   = 8 + 4 + 1
 	minTensor = 8 + 4 + 4 + 8
 )
 
-// header is a parsed and validated header; tensors are sorted by offset.
+// header is a parsed and validated header. Its tensors are sorted by offset.
 type header struct {
 	version   uint32
 	values    map[string]any
 	tensors   []Tensor
 	alignment int64
-	data      int64 // where offsets count from
-	end       int64 // of the list of tensors
+	data      int64 // file offset of the data, to which tensor offsets are relative
+	end       int64 // file offset of the end of the tensor list
 }
 
 func readHeader(src Source) (*header, error) {
@@ -131,7 +131,7 @@ func (h *header) metadata(c *cursor, pairs int) error {
 	return h.checkSplit()
 }
 
-// checkSplit checks that split.no and split.count, if there, fit together.
+// checkSplit checks that split.no and split.count are consistent, if they are present.
 func (h *header) checkSplit() error {
 	v, ok := h.values[keySplitCount]
 	if !ok {
@@ -145,7 +145,7 @@ func (h *header) checkSplit() error {
 	return nil
 }
 
-// brief is a metadata value that is short enough to print, or its type.
+// brief formats an integer metadata value for an error, and any other value as its type.
 func brief(v any) string {
 	if n, whole := integer(v); whole {
 		return strconv.FormatInt(n, 10)
@@ -153,7 +153,7 @@ func brief(v any) string {
 	return fmt.Sprintf("a %T", v)
 }
 
-// integer is a metadata value that is a whole number of at most 63 bits.
+// integer converts a metadata value to int64, and reports whether it is an integer in that range.
 func integer(v any) (int64, bool) {
 	switch v := v.(type) {
 	case uint8:
@@ -176,7 +176,7 @@ func integer(v any) (int64, bool) {
 	return 0, false
 }
 
-// named gives a refusal the name of what is at fault, where it has none.
+// named adds the name of the faulty entry to a *FormatError that has none.
 func named(err error, name string) error {
 	if f, ok := errors.AsType[*FormatError](err); ok && f.Name == "" {
 		f.Name = name
@@ -205,8 +205,7 @@ func (h *header) list(c *cursor, n int) error {
 	return nil
 }
 
-// entry reads what stands behind a tensor's name; Offset is still relative to
-// the data.
+// entry reads the fields that follow a tensor's name. Offset is still relative to the data.
 func (h *header) entry(c *cursor, name string) (Tensor, error) {
 	t := Tensor{Name: name}
 	rank, err := c.u32()
@@ -264,8 +263,7 @@ func (t *Tensor) measure() error {
 	return nil
 }
 
-// reshape gives a tensor the shape that comfy.gguf.orig_shape.NAME says. The
-// elements stay where they are.
+// reshape gives a tensor the shape in comfy.gguf.orig_shape.NAME, without moving its elements.
 func (h *header) reshape(t *Tensor) error {
 	v, ok := h.values[keyOrigShape+t.Name]
 	if !ok {

@@ -11,8 +11,7 @@ import (
 	"github.com/distorch/distorch/model/source"
 )
 
-// Reason says which rule of the format a file breaks, or what of it this
-// build does not read.
+// Reason is the rule of the format that a file breaks, or the feature that this build does not read.
 type Reason string
 
 // The rules of the format, one reason each.
@@ -47,12 +46,12 @@ const (
 	ChangedOnDisk       Reason = "file is shorter than when it was opened"
 )
 
-// FormatError is a file that breaks a rule of the format.
+// FormatError reports a file that breaks a rule of the format, or uses an unsupported feature.
 type FormatError struct {
 	Reason Reason
-	Name   string // the tensor or key at fault; empty where the file as a whole is
+	Name   string // the faulty tensor or key; empty if the fault concerns the whole file
 	Detail string // numbers and names; may be empty
-	// Mistaken says what the file is instead, where its first bytes tell.
+	// Mistaken describes the file's real type, if its first bytes identify it.
 	Mistaken error
 }
 
@@ -80,11 +79,10 @@ func (e *FormatError) Error() string {
 	return "not a valid GGUF file: " + s
 }
 
-// ErrUnsupported is a file that keeps the rules of the format and that this
-// build does not read.
+// ErrUnsupported matches the error for a valid file that this build does not read.
 var ErrUnsupported = source.ErrUnsupported
 
-// Is reports such a file as ErrUnsupported.
+// Is matches ErrUnsupported for such a file.
 func (e *FormatError) Is(target error) bool { return target == ErrUnsupported && e.unsupported() }
 
 func (e *FormatError) unsupported() bool {

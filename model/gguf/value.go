@@ -18,7 +18,7 @@ const (
 	maxNesting    = 4
 	maxDimensions = 8
 
-	// plausible is a count that tells of a file cut short, not of a wrong count.
+	// plausible is the largest count that indicates a truncated file, rather than a corrupt count.
 	plausible = 1 << 16
 )
 
@@ -43,8 +43,8 @@ const (
 type cursor struct {
 	r   *bufio.Reader
 	at  int64
-	end int64 // of the file, or of what a header may take
-	cut bool  // end is the limit's, not the file's
+	end int64 // the end of the file, or maxHeader if that is smaller
+	cut bool  // end is the limit, not the end of the file
 }
 
 func newCursor(src Source) *cursor {
@@ -55,7 +55,7 @@ func newCursor(src Source) *cursor {
 	}
 }
 
-// short is the refusal of a header that does not fit.
+// short returns the error for a header that extends beyond end.
 func (c *cursor) short() error {
 	if c.cut {
 		return refuse(HeaderTooLong, "", "")
@@ -92,7 +92,7 @@ func (c *cursor) u64() (uint64, error) {
 	return binary.LittleEndian.Uint64(b[:]), err
 }
 
-// count reads how many things of at least size bytes follow.
+// count reads the number of following items, each of which has at least size bytes.
 func (c *cursor) count(size uint64, what string) (int, error) {
 	n, err := c.u64()
 	if err != nil {
@@ -108,7 +108,7 @@ func (c *cursor) count(size uint64, what string) (int, error) {
 	return int(n), nil
 }
 
-// large refuses a number that the rest of the file, or of the limit, denies.
+// large returns the error for a count or length that exceeds the rest of the file, or the limit.
 func (c *cursor) large(r Reason, what string, n uint64) error {
 	if c.cut && n < math.MaxInt64 {
 		return refuse(HeaderTooLong, "", "%d %s", n, what)
@@ -173,7 +173,7 @@ func (c *cursor) value(kind uint32) (any, error) {
 	}
 }
 
-// array reads what stands behind the type of an array.
+// array reads an array's element type, length and elements.
 func (c *cursor) array(depth int) (any, error) {
 	if depth == maxNesting {
 		return nil, refuse(ArrayNested, "", "more than %d", maxNesting)
@@ -211,7 +211,7 @@ func (c *cursor) array(depth int) (any, error) {
 	return c.slice(kind, n)
 }
 
-// sizeOf is the least a value of a type takes in the file.
+// sizeOf returns the minimum size of a value of a type in the file.
 func (c *cursor) sizeOf(kind uint32) (uint64, error) {
 	sizes := [...]uint64{
 		typeUint8: 1, typeInt8: 1, typeUint16: 2, typeInt16: 2, typeUint32: 4, typeInt32: 4, typeFloat32: 4,
@@ -223,7 +223,7 @@ func (c *cursor) sizeOf(kind uint32) (uint64, error) {
 	return sizes[kind], nil
 }
 
-// slice reads n numbers or bools, which the rest of the file can hold or n is 1.
+// slice reads n numbers or bools. n must be 1, or a count that has been checked against the file's size.
 func (c *cursor) slice(kind uint32, n int) (any, error) {
 	size, err := c.sizeOf(kind)
 	if err != nil {

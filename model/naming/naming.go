@@ -22,20 +22,19 @@ import (
 	"github.com/distorch/distorch/model/checkpoint"
 )
 
-// BuiltInDemo is the file name of the demo checkpoint that the program carries. Agents offer
-// it from the first request for this name on.
+// BuiltInDemo is the file name of the demo checkpoint that is embedded in the program. Agents offer it from the
+// first request for this name on.
 const BuiltInDemo = "distorch_demo.safetensors"
 
 // Model is a checkpoint that can be named.
 type Model struct {
 	ID    string
 	Name  string   // file name when it was first seen
-	Paths []string // of its files, as nodes have them; none: no node has it now
+	Paths []string // of its files on the nodes; empty if no node has it now
 }
 
-// Printable is a file's name or path as records, tables and commands have it:
-// bytes that are no UTF-8 and characters that no terminal shows are written as
-// in URLs, %E8.
+// Printable returns a file's name or path as records, tables and commands show it. Invalid UTF-8 and control
+// characters are percent-encoded, as in %E8.
 func Printable(s string) string {
 	bad := func(r rune) bool { return unicode.IsControl(r) || unicode.Is(unicode.Bidi_Control, r) }
 	if utf8.ValidString(s) && strings.IndexFunc(s, bad) < 0 {
@@ -56,7 +55,7 @@ func Printable(s string) string {
 	return b.String()
 }
 
-// split cuts a path of any system into folders and a file name.
+// split splits a path with either kind of slash into its folders and its file name.
 func split(p string) (folders []string, file string) {
 	all := strings.FieldsFunc(p, func(r rune) bool { return r == '/' || r == '\\' })
 	if len(all) == 0 {
@@ -65,7 +64,7 @@ func split(p string) (folders []string, file string) {
 	return all[:len(all)-1], all[len(all)-1]
 }
 
-// Base is the file name of a path of any system.
+// Base returns the file name of a path with either kind of slash.
 func Base(p string) string {
 	_, file := split(p)
 	return file
@@ -84,7 +83,7 @@ func Key(ref string) string { return checkpoint.Stem(norm.NFC.String(Base(ref)))
 func Match(file, ref string) int {
 	folders, name := split(norm.NFC.String(file)) // macOS writes accents as characters of their own
 	asked, want := split(norm.NFC.String(ref))
-	bare := strings.TrimSuffix(name, path.Ext(name)) // a.safetensors of a.safetensors.part
+	bare := strings.TrimSuffix(name, path.Ext(name)) // for example, a.safetensors for a.safetensors.part
 	score := 0
 	switch {
 	case want == "":
@@ -107,8 +106,8 @@ func Match(file, ref string) int {
 	return 0
 }
 
-// Find lists the models that ref means: the one of that id, or those that match
-// it best. Of several that match alike, those that a node has.
+// Find returns the model whose id is ref, or else the models that match ref best. Among equal matches it prefers
+// those that a node has.
 func Find(all []Model, ref string) []Model {
 	best := 0
 	var found []Model
@@ -139,8 +138,8 @@ func Find(all []Model, ref string) []Model {
 	return found
 }
 
-// Names are the models' names by id: the file's, with as many folders as it
-// takes to tell files of one name apart.
+// Names returns the display name of each model, by id. That is its file name, with as many folders as are needed
+// to distinguish files of the same name.
 func Names(all []Model) map[string]string {
 	out := make(map[string]string, len(all))
 	same := map[string][]string{} // paths by file name
@@ -154,7 +153,7 @@ func Names(all []Model) map[string]string {
 				at = sorted[i]
 			}
 			name := Base(at)
-			if of[at] == "" { // else two nodes have other content there: only the id tells
+			if of[at] == "" { // otherwise two nodes have different content at this path, and only the ids differ
 				same[name], of[at] = append(same[name], at), m.ID
 			}
 		}
@@ -205,8 +204,8 @@ func uniqueName(all []Model, m Model, ref string) string {
 	return ""
 }
 
-// apart gives each of several files of one name as few folders as no other ends
-// with; the name alone where nothing tells them apart.
+// apart returns the shortest unique suffix of each of several paths with the same file name. It returns the bare
+// name for a path without one.
 func apart(name string, paths []string) map[string]string {
 	out := map[string]string{}
 	for n := 1; len(paths) > 0; n++ {

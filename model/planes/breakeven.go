@@ -5,40 +5,39 @@ package planes
 
 import "github.com/distorch/distorch/model/tensor"
 
-// worth is how much sooner compressed bytes must be there: what is decoded
-// takes threads from those that compute.
+// worth is the fraction of the uncompressed time that a compressed transfer must beat, because decoding takes
+// threads from computing.
 const worth = 0.95
 
-// GroupBytes is how much is decoded after its last byte has come: what is read
-// at a time.
+// GroupBytes is the unit in which bytes are read and then decoded.
 const GroupBytes = 4 << 20
 
-// Transfer is bytes that come over a link again and again.
+// Transfer describes bytes that are sent over a link repeatedly.
 type Transfer struct {
 	Bytes  tensor.Bytes
-	Ratio  float64 // of the bytes to the compressed ones
+	Ratio  float64 // original size divided by compressed size
 	Link   float64 // bytes/s of the link
-	Decode float64 // bytes/s that come out of decoding
+	Decode float64 // bytes/s of the decoder's output
 }
 
-// Plain is how many seconds the bytes take as they are.
+// Plain returns the seconds of the transfer without compression.
 func (t Transfer) Plain() float64 { return float64(t.Bytes) / t.Link }
 
-// Compressed is how many they take compressed. Decoding goes on beside the
-// transfer, but for the last group.
+// Compressed returns the seconds of the transfer with compression. Decoding overlaps with the transfer, except for
+// the last group.
 func (t Transfer) Compressed() float64 {
 	n := float64(t.Bytes)
 	return max(n/t.Ratio/t.Link, n/t.Decode) + min(n, GroupBytes)/t.Decode
 }
 
-// Pays says whether the bytes are there sooner compressed.
+// Pays reports whether compression makes the transfer faster.
 func (t Transfer) Pays() bool {
 	return t.Bytes > 0 && t.Ratio > 1 && t.Link > 0 && t.Decode > 0 && t.Compressed() < worth*t.Plain()
 }
 
-// Ratio is what weights of a dtype are compressed by: measured on values drawn
-// from a normal distribution, which trained weights resemble. Blocks of GGUF,
-// whose codes are as good as random, are not compressed.
+// Ratio returns the expected compression ratio of weights of a dtype. The ratios were measured on normally
+// distributed values, which trained weights resemble. GGUF blocks are not compressed, because their codes are
+// nearly random.
 func Ratio(d tensor.DType) float64 {
 	switch d {
 	case tensor.BF16:

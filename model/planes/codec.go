@@ -10,12 +10,11 @@ import (
 	"sync/atomic"
 )
 
-// stride has room for a chunk while it is coded: its head and bytes that did not
-// become fewer.
+// stride is the buffer size for one chunk while it is encoded. It holds the header and incompressible planes.
 const stride = ChunkBytes + 32
 
-// Codec keeps what coding needs from one call to the next. It may be used by
-// several goroutines.
+// Codec encodes and decodes buffers, and reuses its encoders and decoders between calls. It is safe for concurrent
+// use.
 type Codec struct {
 	workers int
 
@@ -24,11 +23,11 @@ type Codec struct {
 	decoders []*Decoder
 }
 
-// New makes a Codec that encodes with so many threads.
+// New returns a Codec that encodes with up to workers goroutines.
 func New(workers int) *Codec { return &Codec{workers: max(1, workers)} }
 
-// Encode codes src onto dst[:0], as no more bytes than it has, and says where
-// each chunk ends in the result, appended to ends[:0].
+// Encode compresses src into dst[:0], and appends each chunk's end offset to ends[:0]. The result is never longer
+// than src.
 func (c *Codec) Encode(dst []byte, ends []uint32, src []byte) ([]byte, []uint32, error) {
 	if uint64(len(src)) > math.MaxUint32 {
 		return nil, nil, fmt.Errorf("encode %d bytes: at most 4 GiB at a time", len(src))
@@ -39,7 +38,7 @@ func (c *Codec) Encode(dst []byte, ends []uint32, src []byte) ([]byte, []uint32,
 	}
 	dst, ends = dst[:cap(dst)], ends[:0]
 	lengths := make([]int, n)
-	// Chunks are coded apart from each other, then moved together.
+	// Chunks are encoded at fixed offsets in parallel, and then compacted.
 	c.each(n, func(i int) {
 		e := takeIdle(c, &c.encoders)
 		at := i * stride

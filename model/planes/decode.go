@@ -11,18 +11,18 @@ import (
 	"github.com/klauspost/compress/huff0"
 )
 
-// ErrMalformed says that coded bytes are not what an Encoder makes.
+// ErrMalformed reports bytes that an Encoder cannot have produced.
 var ErrMalformed = errors.New("compressed bytes are malformed")
 
-// Decoder decodes chunks. It is for one goroutine.
+// Decoder decodes chunks. It is not safe for concurrent use.
 type Decoder struct {
 	planes  [ChunkBytes]byte
-	coded   [ChunkBytes]byte // of the chunk that is decoded in place
+	coded   [ChunkBytes]byte // copy of the chunk that is being decoded in place
 	scratch *huff0.Scratch
 }
 
-// Decode fills dst with one chunk, whose length the caller knows: at most
-// ChunkBytes. src is all of its coded bytes; the two must not overlap.
+// Decode fills dst with one chunk, whose length of at most ChunkBytes the caller must know. src is the whole
+// encoded chunk, and must not overlap dst.
 func (d *Decoder) Decode(dst, src []byte) error {
 	if len(dst) > ChunkBytes || len(src) > len(dst) {
 		return fmt.Errorf("%w: %d bytes for a chunk of %d", ErrMalformed, len(src), len(dst))
@@ -64,9 +64,9 @@ func (d *Decoder) Decode(dst, src []byte) error {
 	return nil
 }
 
-// DecodeInPlace fills buf with chunks whose coded bytes lie at its end: they end
-// at ends, counted from the first of them. No chunk is longer coded than not, so
-// what is written never reaches what is still to be read.
+// DecodeInPlace fills buf with the chunks whose encoded bytes are at its end. ends has their end offsets, counted
+// from the first encoded byte. An encoded chunk is never longer than the original, so the output never overwrites
+// unread input.
 func (d *Decoder) DecodeInPlace(buf []byte, ends []uint32) error {
 	if len(ends) != Chunks(len(buf)) {
 		return fmt.Errorf("%w: %d chunks for %d bytes", ErrMalformed, len(ends), len(buf))
@@ -94,7 +94,7 @@ func (d *Decoder) DecodeInPlace(buf []byte, ends []uint32) error {
 	return nil
 }
 
-// plane gives a plane's bytes: coded itself, or decoded into room.
+// plane returns a plane's bytes. A raw plane is returned as it is, and others are decoded into the first argument.
 func (d *Decoder) plane(room, coded []byte, method uint32) ([]byte, error) {
 	switch method {
 	case methodRaw:

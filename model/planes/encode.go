@@ -12,28 +12,28 @@ import (
 )
 
 const (
-	// ChunkBytes is how much is coded at a time.
+	// ChunkBytes is the size of the chunks that are encoded independently.
 	ChunkBytes = 128 << 10
-	// sampleBytes of a chunk say how wide its words are.
+	// sampleBytes is the size of the sample from which a chunk's word width is chosen.
 	sampleBytes = 32 << 10
-	// margin is by how much a wider word must be better.
+	// margin is the factor by which a wider word must lower the entropy.
 	margin = 0.985
-	// wantLess: a plane is coded if that saves 1/2^wantLess of it.
+	// wantLess makes a plane be encoded only if that saves 1/2^wantLess of it.
 	wantLess = 5
 )
 
-// A chunk that would not become shorter is kept as it is, which its length tells.
-// Another is its form and the planes, low bytes first:
+// A chunk that would not shrink is stored unchanged, which its length reveals. Any other chunk has a header and
+// the byte planes, low bytes first:
 //
-//	0 width u8: bytes of a word, 1, 2 or 4
-//	1 per plane u32, little-endian: the method in the top 8 bits, the length below
-//	  the planes; then the bytes that do not fill a word
+//	0  width      u8: bytes per word, 1, 2 or 4
+//	1  per plane  u32, little-endian: the method in the top 8 bits, the length below
+//	   the planes, then the bytes that do not fill a word
 //
-// Words are turned left by one bit first, so that the exponent of bf16 and f32
-// fills the top byte and the sign lies beside the mantissa.
+// Words are first rotated left by one bit, so that the exponent of bf16 and f32 fills the top byte and the sign is
+// next to the mantissa.
 const (
-	methodRaw  = 0 // as it is
-	methodHuff = 1 // a huff0 block in four streams, its table in front
+	methodRaw  = 0 // uncompressed
+	methodHuff = 1 // a huff0 table, followed by a block in four streams
 	methodRun  = 2 // one byte, repeated
 )
 
@@ -41,17 +41,17 @@ const methodBits = 24
 
 func headBytes(width int) int { return 1 + 4*width }
 
-// Chunks is how many chunks n bytes have.
+// Chunks returns the number of chunks in n bytes.
 func Chunks(n int) int { return (n + ChunkBytes - 1) / ChunkBytes }
 
-// Encoder codes chunks. It is for one goroutine.
+// Encoder encodes chunks. It is not safe for concurrent use.
 type Encoder struct {
 	split   [ChunkBytes]byte
 	scratch huff0.Scratch
 }
 
-// Append codes one chunk, of at most ChunkBytes, onto dst, as no more bytes than
-// it has.
+// Append encodes one chunk of at most ChunkBytes, and appends it to dst. The encoding is never longer than the
+// chunk.
 func (e *Encoder) Append(dst, chunk []byte) []byte {
 	width := widthOf(chunk)
 	if width == 0 {
@@ -74,7 +74,7 @@ func (e *Encoder) Append(dst, chunk []byte) []byte {
 	return dst
 }
 
-// plane codes a plane, or leaves it. The result is valid until the next call.
+// plane encodes a plane, or returns it raw. The result is valid until the next call.
 func (e *Encoder) plane(p []byte) (method uint32, coded []byte) {
 	e.scratch.Reuse, e.scratch.WantLogLess = huff0.ReusePolicyNone, wantLess
 	out, _, err := huff0.Compress4X(p, &e.scratch)
@@ -88,8 +88,8 @@ func (e *Encoder) plane(p []byte) (method uint32, coded []byte) {
 	}
 }
 
-// widthOf is the word width at which a sample's planes have the least entropy;
-// 0 where none saves anything.
+// widthOf returns the word width at which a sample's planes have the lowest entropy, or 0 if no width saves
+// anything.
 func widthOf(chunk []byte) int {
 	from := 0
 	if len(chunk) > sampleBytes {
@@ -108,7 +108,7 @@ func widthOf(chunk []byte) int {
 	return width
 }
 
-// entropy is the mean bits that a byte of the planes takes.
+// entropy returns the mean number of bits per byte of the planes.
 func entropy(p []byte, width int) float64 {
 	n := len(p) / width
 	total := 0.0

@@ -9,8 +9,8 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// partsDiffer says whether a file under diffusers names, where q, k and v are
-// matrices of their own, stores matrices of its blocks in several dtypes.
+// partsDiffer reports whether a file with diffusers' names, in which q, k and v are separate matrices, stores its
+// blocks' matrices in several dtypes.
 func partsDiffer(tensors []Tensor) bool {
 	first := tensor.Invalid
 	for _, t := range tensors {
@@ -27,8 +27,8 @@ func partsDiffer(tensors []Tensor) bool {
 	return false
 }
 
-// Copy is a tensor in another dtype with its scale inside (As); nil where there
-// is no such copy.
+// Copy returns the weight converted to dtype d, with its scale included (see [As]). It returns nil if there is no
+// such conversion.
 func (w *Weight) Copy(d tensor.DType) *Weight {
 	if w.Refused != nil || len(w.Shape) == 0 || w.Shape[0] < 1 || !w.DType.Float() {
 		return nil
@@ -53,7 +53,7 @@ func (w *Weight) Copy(d tensor.DType) *Weight {
 	return out
 }
 
-// floats expands rows of width elements, whatever they are made of.
+// floats returns a joint that dequantises rows of width elements to float32.
 func (w *Weight) floats(width int64) *joint {
 	expand := func(dst, src []byte, n int64) error {
 		v := make([]float32, n*width)

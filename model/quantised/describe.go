@@ -14,22 +14,21 @@ import (
 	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
-// metadataKey is where a file's metadata describes its layers.
+// metadataKey is the metadata key under which a file describes its quantised layers.
 const metadataKey = "_quantization_metadata"
 
-// maxDescription bounds the tensor comfy_quant; real ones have 20 to 200 bytes.
+// maxDescription limits the size of the tensor comfy_quant. Real ones have 20 to 200 bytes.
 const maxDescription = 64 << 10
 
-// description is what a file says of one layer's weight; without fields it says
-// nothing.
+// description is a file's quantisation metadata for one layer. It has no fields if there is none.
 type description struct {
 	fields map[string]json.RawMessage
-	from   string   // where it stands, for errors
-	fault  *Refusal // why it cannot be read
+	from   string   // its location, for errors
+	fault  *Refusal // set if it cannot be parsed
 }
 
-// describe reads the JSON of a layer. Fields stand beside "format" or in an
-// object "params"; the outer one wins.
+// describe parses the JSON of a layer. Fields are at the top level or in an object "params", and the top level
+// wins.
 func describe(text []byte, from string) description {
 	d := description{from: from}
 	if err := json.Unmarshal(text, &d.fields); err != nil || d.fields == nil {
@@ -47,7 +46,7 @@ func describe(text []byte, from string) description {
 	return d
 }
 
-// read gives a field to v, which keeps its value where there is none.
+// read decodes a field into v. It leaves v unchanged if the field is missing or null.
 func (d description) read(name string, v any) *Refusal {
 	raw, ok := d.fields[name]
 	if !ok || string(raw) == "null" {
@@ -59,9 +58,8 @@ func (d description) read(name string, v any) *Refusal {
 	return nil
 }
 
-// described reads what a file's metadata says of layers whose weights it has.
-// Names there may lack the prefix of the tensors' names, or have one that those
-// lack.
+// described returns the metadata's descriptions of the layers whose weights the file has. The names in the
+// metadata may lack the tensors' prefix, or have an extra one.
 func (r *reader) described(metadata map[string]string) (map[string]description, error) {
 	text := metadata[metadataKey]
 	if text == "" {
@@ -79,15 +77,15 @@ func (r *reader) described(metadata map[string]string) (map[string]description, 
 	for _, name := range names {
 		layer := add + strings.TrimPrefix(name, cut)
 		if _, known := r.tensors[layer+".weight"]; !known {
-			continue // of another model than the file's
+			continue // it belongs to another model
 		}
 		out[layer] = describe(q.Layers[name], fmt.Sprintf("layer %s in metadata %s", plaintext.Quote(name), metadataKey))
 	}
 	return out, nil
 }
 
-// Join puts into metadata the layers that the parts of a checkpoint describe, each
-// its own. What is no such description stays as it is.
+// Join merges into metadata the layer descriptions of a checkpoint's parts. It changes nothing if any of them is
+// invalid.
 func Join(metadata map[string]string, parts []map[string]string) {
 	layers := map[string]json.RawMessage{}
 	said := 0
@@ -113,10 +111,10 @@ func Join(metadata map[string]string, parts []map[string]string) {
 	}
 }
 
-// prefix is what the tensors' names have in front of those of the metadata's
-// layers, or what they lack: that which finds a layer first.
+// prefix returns the prefix to add to the metadata's layer names, or the one to cut from them, so that they match
+// the tensors. The first match decides.
 func (r *reader) prefix(layers []string) (add, cut string) {
-	const tried = 8 // of the layers; one of them is the file's
+	const tried = 8 // layers; one of these should be in the file
 	layers = layers[:min(len(layers), tried)]
 	weights := []string{}
 	for name := range r.tensors {

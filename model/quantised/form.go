@@ -17,33 +17,33 @@ type Tensor struct {
 	Shape tensor.Shape
 }
 
-// Form is what a tensor's dtype does not say of its values. The zero value is
-// that of a tensor whose elements stand for themselves.
+// Form has the properties of a quantised tensor that its dtype does not cover. The zero value describes a tensor
+// whose elements are its values.
 type Form struct {
-	// Scale multiplies every value, rounded to float32 once; 0 for none.
+	// Scale multiplies every value, with one rounding to float32. 0 means no scale.
 	Scale float32
-	// Product says how the layer may be multiplied.
+	// Product restricts how the layer may be multiplied.
 	Product Product
 	// InputScale divides the layer's input before a kernel rounds it to the weight's format. It is 0
 	// if the file has none, and may be InvalidInputScale.
 	InputScale float32
-	// Copies says that the reader has the tensor in other dtypes too (As).
+	// Copies is set if the reader also offers the tensor in other dtypes. See [As].
 	Copies bool
-	// Refused says why the tensor cannot be read as a weight, a *Refusal.
+	// Refused is a *Refusal if the tensor cannot be read as a weight.
 	Refused error
 }
 
-// As names a tensor's copy with its scale inside, for weights that are made of
-// tensors of several dtypes or scales: F32 for every tensor, F8_E4M3_B64 for one
-// of F8_E4M3 whose rows are whole blocks.
+// As returns the name of a tensor's converted copy, which includes its scale. Copies allow one weight to be
+// assembled from tensors with different dtypes or scales. Every tensor has a copy in F32. An F8_E4M3 tensor whose
+// rows are whole blocks also has one in F8_E4M3_B64.
 func As(d tensor.DType, name string) string { return d.String() + ":" + name }
 
-// Plain is the tensor that a copy is of; any other is itself.
+// Plain returns the name of the tensor behind a copy. It returns other names unchanged.
 func Plain(name string) string { return name[strings.IndexByte(name, ':')+1:] }
 
-// Refusal says why a weight cannot be read.
+// Refusal is the error for a weight that cannot be read.
 type Refusal struct {
-	Sound   bool // a form that this build does not read, not a fault of the file
+	Sound   bool // the file is valid, but this build does not read its format
 	Message string
 }
 

@@ -12,40 +12,41 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Reader fills dst with bytes of a tensor of the file from an offset on.
+// Reader fills dst with the bytes of the named tensor, starting at offset.
 type Reader func(dst []byte, name string, offset int64) error
 
-// Layout says how a file's tensors are shown.
+// Layout describes how a file's tensors are presented to its readers.
 type Layout struct {
 	Weights map[string]*Weight // by the name of the tensor that holds the codes
-	Hidden  map[string]bool    // tensors that serve others
+	Hidden  map[string]bool    // auxiliary tensors, such as scales
 }
 
-// Weight is a tensor as it is shown.
+// Weight is a tensor as it is presented to readers.
 type Weight struct {
 	Tensor
 	Form
-	made *joint // makes its bytes; nil where they are the file's
+	made *joint // computes its bytes; nil if they are the file's own
 }
 
-// Made says whether the weight's bytes are others than the file's.
+// Made reports whether the weight's bytes are computed instead of read directly from the file.
 func (w *Weight) Made() bool { return w.made != nil }
 
-// Names of the tensors that stand beside LAYER.weight.
+// The suffixes of the auxiliary tensors of LAYER.weight.
 const (
 	comfyQuant    = "comfy_quant"
 	weightScale   = "weight_scale"
-	scaleWeight   = "scale_weight" // of older files
+	scaleWeight   = "scale_weight" // in older files
 	tensorScale   = "weight_scale_2"
 	inputFactors  = "pre_quant_scale"
 	relativeScale = "weight_s_rel"
 	channelScale  = "weight_s_channel"
 	codebook      = "weight_codebook"
 	correction    = "weight_correction"
-	scaledMarker  = "scaled_fp8" // of older files, once for all layers
+	scaledMarker  = "scaled_fp8" // in older files, once for all layers
 )
 
-// serving are all of them, and those that serve multiplication in few bits alone.
+// serving reports whether a suffix names an auxiliary tensor of a layer, including those that only low-precision
+// kernels use.
 func serving(kind string) bool {
 	switch kind {
 	case comfyQuant, weightScale, scaleWeight, tensorScale, inputFactors, relativeScale, channelScale, codebook, correction,
@@ -61,15 +62,15 @@ type reader struct {
 	out     *Layout
 }
 
-// layer is a weight with what stands beside it.
+// layer is a weight with its auxiliary tensors.
 type layer struct {
 	name   string
 	weight Tensor
 	beside map[string]Tensor // by kind
 }
 
-// Read finds the quantised weights of a file. It reads small tensors that
-// describe them; nil where nothing is quantised and no copies are needed.
+// Read finds the quantised weights of a file, and reads the small tensors that describe them. It returns nil if
+// nothing is quantised and no copies are needed.
 func Read(tensors []Tensor, metadata map[string]string, read Reader) (*Layout, error) {
 	r := &reader{map[string]Tensor{}, read, &Layout{map[string]*Weight{}, map[string]bool{}}}
 	for _, t := range tensors {
@@ -108,7 +109,7 @@ func Read(tensors []Tensor, metadata map[string]string, read Reader) (*Layout, e
 	return r.out, nil
 }
 
-// layers finds weights with something beside them, and hides what that is.
+// layers returns the weights that have auxiliary tensors, and hides those tensors.
 func (r *reader) layers(tensors []Tensor) map[string]*layer {
 	out := map[string]*layer{}
 	for _, t := range tensors {
@@ -122,7 +123,7 @@ func (r *reader) layers(tensors []Tensor) map[string]*layer {
 		}
 		w, ok := r.tensors[name+".weight"]
 		if !ok {
-			continue // whoever misses the weight says so
+			continue // the architecture's check reports the missing weight
 		}
 		r.out.Hidden[t.Name] = true
 		if out[name] == nil {
@@ -133,7 +134,7 @@ func (r *reader) layers(tensors []Tensor) map[string]*layer {
 	return out
 }
 
-// description reads a layer's comfy_quant; without one it has no fields.
+// description reads a layer's comfy_quant. Without that tensor, the result has no fields.
 func (r *reader) description(l *layer) (d description, err error) {
 	t, ok := l.beside[comfyQuant]
 	if !ok {
@@ -155,7 +156,7 @@ func (r *reader) description(l *layer) (d description, err error) {
 	return describe(text, d.from), nil
 }
 
-// weight decides what a layer's weight is shown as; nil for as it is.
+// weight returns a layer's weight as it is presented. An unreadable quantisation is reported in its field Refused.
 func (r *reader) weight(l *layer, d description) (*Weight, error) {
 	w := &Weight{Tensor: l.weight}
 	refused, err := r.decide(w, l, d)
@@ -209,8 +210,7 @@ func (r *reader) decide(w *Weight, l *layer, d description) (*Refusal, error) {
 	return foreign("layer %s is quantised as %s, which this build does not read", plaintext.Quote(l.name), plaintext.Quote(format)), nil
 }
 
-// scaled is a weight whose elements are multiplied by one scale, or by one for
-// each row.
+// scaled handles a weight whose elements are multiplied by one scale, or by one scale per row.
 func (r *reader) scaled(w *Weight, l *layer, format string) (*Refusal, error) {
 	s, newer := l.beside[weightScale]
 	older, twice := l.beside[scaleWeight]
@@ -222,7 +222,7 @@ func (r *reader) scaled(w *Weight, l *layer, format string) (*Refusal, error) {
 	case !newer && format != "":
 		return missing(l, weightScale), nil
 	case !newer:
-		return nil, nil // scales of inputs alone
+		return nil, nil // it has only input scales
 	}
 	switch w.DType {
 	case tensor.F8E4M3, tensor.F8E5M2, tensor.BF16, tensor.F16, tensor.F32:
@@ -240,7 +240,7 @@ func (r *reader) scaled(w *Weight, l *layer, format string) (*Refusal, error) {
 	return refused, err
 }
 
-// scaledRows is fp8 with a scale for each row: each of its blocks has it.
+// scaledRows handles fp8 with one scale per row, which is copied into each block of the row.
 func (r *reader) scaledRows(w *Weight, s Tensor) *Refusal {
 	if !perRow(s, w.Shape) || w.DType != tensor.F8E4M3 || w.Shape[1]%f8Block != 0 {
 		return foreign("scale %s is %v %v, for a weight of %v %v: only one scale per tensor, or per row of F8_E4M3, is supported", plaintext.Quote(s.Name), s.DType, s.Shape, w.DType, w.Shape)
@@ -250,13 +250,13 @@ func (r *reader) scaledRows(w *Weight, s Tensor) *Refusal {
 	return nil
 }
 
-// perRow says whether a tensor holds a float for each row of a matrix.
+// perRow reports whether a tensor holds one float for each row of a matrix.
 func perRow(s Tensor, of tensor.Shape) bool {
 	return len(of) == 2 && float(s.DType) &&
 		(len(s.Shape) == 1 || len(s.Shape) == 2 && s.Shape[1] == 1) && s.Shape[0] == of[0]
 }
 
-// float says whether a scale of that dtype widens to float32.
+// float reports whether a scale of this dtype converts exactly to float32.
 func float(d tensor.DType) bool { return d == tensor.F32 || d == tensor.BF16 || d == tensor.F16 }
 
 // one reads a scale for a whole tensor.
@@ -287,8 +287,8 @@ func missing(l *layer, kind string) *Refusal {
 	return broken("layer %s is quantised and has no %s.%s: the file is incomplete, download it again", plaintext.Quote(l.name), l.name, kind)
 }
 
-// rowsOf is how many rows of a weight that is stored with more are its own: as
-// many as its bias has.
+// rowsOf returns the real number of rows of a weight that may be padded to a multiple of to. The length of its
+// bias gives that number.
 func (r *reader) rowsOf(l *layer, to int64) int64 {
 	stored := l.weight.Shape[0]
 	if b, ok := r.tensors[l.name+".bias"]; ok && len(b.Shape) == 1 && b.Shape[0] > stored-to && b.Shape[0] <= stored {

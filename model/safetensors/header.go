@@ -32,11 +32,11 @@ type Tensor struct {
 // minEntry is the length of {"dtype":"I8","shape":[],"data_offsets":[0,1]}.
 const minEntry = 49
 
-// header is a parsed and validated header; tensors are sorted by offset.
+// header is a parsed and validated header. Its tensors are sorted by offset.
 type header struct {
 	tensors  []Tensor
 	metadata map[string]string
-	data     int64 // where the tensors' bytes begin
+	data     int64 // file offset of the tensors' data
 }
 
 func readHeader(src Source) (*header, error) {
@@ -72,8 +72,8 @@ func readHeader(src Source) (*header, error) {
 	return h, h.place(size)
 }
 
-// notOurs is the refusal of a file whose first bytes are no header's length, and
-// what the file is, where they tell.
+// notOurs returns the error for a file whose first bytes are not a header length. It names the file's real type if
+// they identify it.
 func notOurs(src Source, r Reason, format string, args ...any) error {
 	return &FormatError{Reason: r, Detail: fmt.Sprintf(format, args...), Mistaken: source.Mistake(src)}
 }
@@ -132,8 +132,7 @@ func (p *headerParser) text() (string, error) {
 	return tok.String(), nil
 }
 
-// metadata reads an object of strings, or the null that the format's own reader
-// takes as well.
+// metadata reads an object of strings, or null, which the format's reference reader accepts too.
 func (p *headerParser) metadata() (map[string]string, error) {
 	if p.dec.PeekKind() == 'n' {
 		_, err := p.dec.ReadToken()
@@ -162,8 +161,8 @@ func (p *headerParser) metadata() (map[string]string, error) {
 	return m, jsonError("", err)
 }
 
-// entry reads {"dtype":…,"shape":…,"data_offsets":…}; Offset is still relative
-// to the data and Size is what the offsets say.
+// entry reads {"dtype":…,"shape":…,"data_offsets":…}. Offset is still relative to the data, and Size is computed
+// from the offsets.
 func (p *headerParser) entry(name string) (Tensor, error) {
 	t := Tensor{Name: name}
 	if kind := p.dec.PeekKind(); kind != '{' && kind != 0 {
@@ -293,7 +292,7 @@ func (p *headerParser) integers(name, field string, each func(jsontext.Value) er
 	return jsonError(name, err)
 }
 
-// check compares the size of shape and dtype with the offsets'.
+// check compares the size that shape and dtype imply with the size between the offsets.
 func (t *Tensor) check() error {
 	want, err := t.Shape.Bytes(t.DType)
 	if err != nil {
@@ -339,7 +338,7 @@ func (h *header) place(size int64) error {
 	return nil
 }
 
-// jsonError turns the decoder's error into a reason; nil stays nil.
+// jsonError converts the decoder's error to a *FormatError. It returns nil for nil.
 func jsonError(name string, err error) error {
 	switch {
 	case err == nil:

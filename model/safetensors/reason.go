@@ -12,7 +12,7 @@ import (
 	"github.com/distorch/distorch/model/source"
 )
 
-// Reason says which rule of the format a file breaks.
+// Reason is the rule of the format that a file breaks.
 type Reason string
 
 // The rules of the format, one reason each.
@@ -51,20 +51,20 @@ const (
 	metadataKey             = "__metadata__"
 )
 
-// FormatError is a file that breaks a rule of the format.
+// FormatError reports a file that breaks a rule of the format.
 type FormatError struct {
 	Reason Reason
-	Tensor string // the entry at fault; empty where the file as a whole is
+	Tensor string // the faulty entry; empty if the fault concerns the whole file
 	Detail string // numbers and names; may be empty
-	// Mistaken says what the file is instead, where its first bytes tell.
+	// Mistaken describes the file's real type, if its first bytes identify it.
 	Mistaken error
-	newer    bool // the file may be sound, and of a later version of the format
+	newer    bool // the file may be valid in a later version of the format
 }
 
-// Is reports a file that may be sound as one that this build does not read.
+// Is matches source.ErrUnsupported for a file that may be valid in a later version of the format.
 func (e *FormatError) Is(target error) bool { return target == source.ErrUnsupported && e.newer }
 
-// named says whether a dtype's name is like those of the format: F8_E4M3, I32.
+// named reports whether a dtype's name has the form of the format's own, such as F8_E4M3 or I32.
 func named(dtype string) bool {
 	const longest = 16
 	return len(dtype) > 1 && len(dtype) <= longest && strings.Trim(dtype, "ABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_") == "" && dtype[0] >= 'A'

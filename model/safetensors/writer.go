@@ -30,7 +30,7 @@ type Entry struct {
 	Shape tensor.Shape
 }
 
-// DiskFullError is a file that did not fit; nothing of it is left behind.
+// DiskFullError reports that a file did not fit on its disk. No part of the file is left behind.
 type DiskFullError struct {
 	Path   string
 	Needed tensor.Bytes // of the whole file
@@ -43,9 +43,8 @@ func (e *DiskFullError) Error() string {
 
 func (e *DiskFullError) Unwrap() error { return e.Err }
 
-// Header is the beginning of a safetensors file that holds the entries in the
-// given order, padded so that the data begins at a multiple of 8, and the
-// length of the whole file. metadata may be nil.
+// Header returns the header of a safetensors file with the entries in the given order, and the size of the whole
+// file. The header is padded so that the data begins at a multiple of 8. metadata may be nil.
 func Header(entries []Entry, metadata map[string]string) ([]byte, tensor.Bytes, error) {
 	out := bytes.NewBuffer(make([]byte, headerLengthSize))
 	enc := jsontext.NewEncoder(out)
@@ -112,16 +111,15 @@ func encodeHeader(enc *jsontext.Encoder, entries []Entry, metadata map[string]st
 	return end, failed
 }
 
-// tempFile is what a Writer needs of an *os.File.
+// tempFile has the methods of *os.File that a Writer uses.
 type tempFile interface {
 	io.WriteCloser
 	Name() string
 	Sync() error
 }
 
-// Writer streams tensors, in the order of its entries, into a temporary file
-// beside path that takes path's place when Commit succeeds. Until then, and
-// after any error, path is as it was.
+// Writer streams tensors, in the order of its entries, into a temporary file next to path. A successful Commit
+// renames that file to path. Until then, and after any error, path is unchanged.
 type Writer struct {
 	file   tempFile
 	path   string
@@ -131,9 +129,8 @@ type Writer struct {
 	closed bool
 }
 
-// Create writes the header for entries. The caller writes their bytes, one
-// after the other, then calls Commit; a deferred Abort removes what is there
-// when it does not come to that.
+// Create writes the header for entries. The caller writes their bytes in order, and then calls Commit. A deferred
+// Abort removes the temporary file if Commit is not reached.
 func Create(path string, entries []Entry, metadata map[string]string) (*Writer, error) {
 	return create(path, entries, metadata, func(dir, pattern string) (tempFile, error) {
 		return os.CreateTemp(dir, pattern)
@@ -176,7 +173,7 @@ func (w *Writer) Write(p []byte) (int, error) {
 	return n, w.err
 }
 
-// Commit makes the file durable and puts it at path. On error nothing is left.
+// Commit syncs the file and renames it to path. On error, it removes the temporary file.
 func (w *Writer) Commit() error {
 	if w.closed {
 		return fmt.Errorf("write %s: already closed", w.path)
@@ -195,7 +192,7 @@ func (w *Writer) Commit() error {
 	w.closed = true
 	err := w.file.Close()
 	if err == nil {
-		err = os.Chmod(w.file.Name(), 0o644) // a temporary file is its owner's alone
+		err = os.Chmod(w.file.Name(), 0o644) // a temporary file is readable only by its owner
 	}
 	if err == nil {
 		err = os.Rename(w.file.Name(), w.path)
@@ -206,7 +203,7 @@ func (w *Writer) Commit() error {
 	return nil
 }
 
-// Abort removes the temporary file; after Commit or Abort it does nothing.
+// Abort removes the temporary file. After Commit or Abort it does nothing.
 func (w *Writer) Abort() error {
 	if w.closed {
 		return nil
@@ -228,8 +225,8 @@ type Data struct {
 	Bytes []byte
 }
 
-// WriteFile writes tensors to path at once, in the order the format's own
-// writer chooses: wide elements first, then by name.
+// WriteFile writes tensors to path atomically. It orders them as the format's reference writer does: by descending
+// element width, then by name.
 func WriteFile(path string, tensors []Data, metadata map[string]string) error {
 	sorted, entries, err := arrange(tensors)
 	if err != nil {
@@ -247,7 +244,7 @@ func WriteFile(path string, tensors []Data, metadata map[string]string) error {
 	return w.Commit()
 }
 
-// Encode is WriteFile into out.
+// Encode is like WriteFile, but writes to out.
 func Encode(out io.Writer, tensors []Data, metadata map[string]string) error {
 	sorted, entries, err := arrange(tensors)
 	if err != nil {
@@ -287,7 +284,7 @@ func arrange(tensors []Data) ([]Data, []Entry, error) {
 	return sorted, entries, nil
 }
 
-// FromFloat32s is a float32 tensor's Data.
+// FromFloat32s returns the Data of a float32 tensor.
 func FromFloat32s(name string, shape tensor.Shape, values []float32) Data {
 	raw := make([]byte, 4*len(values))
 	tensor.PutF32(raw, values)

@@ -9,22 +9,21 @@ import (
 	"math"
 )
 
-// Predict runs the model on x at sigma and returns its raw prediction of
-// noise - x0 for the positive and, where Config.NeedsUncond says so, the
-// negative conditioning, each as long as x. It may run both at once. It must
-// not keep or change x.
+// Predict runs the model on x at sigma, and returns its raw prediction of noise - x0. cond is for the positive
+// conditioning. uncond is for the negative one, and is needed only if Config.NeedsUncond is true. Both have the
+// length of x, and may be computed concurrently. Predict must not keep or change x.
 type Predict func(ctx context.Context, step int, sigma float32, x []float32) (cond, uncond []float32, err error)
 
-// Config is what an Euler run needs besides the model.
+// Config holds the settings of an Euler run.
 type Config struct {
 	Sigmas []float32 // noise levels, largest first; one more than steps
-	CFG    float64   // 1: the positive conditioning alone
+	CFG    float64   // guidance scale; 1 uses only the positive conditioning
 	// OnStep, if not nil, sees the state after each step and the step's
 	// estimate of x0. Both belong to the sampler and change with the next step.
 	OnStep func(step int, x, denoised []float32)
 }
 
-// NeedsUncond says whether Predict has to return uncond.
+// NeedsUncond reports whether Predict must return uncond.
 func (c Config) NeedsUncond() bool { return math.Abs(c.CFG-1) > 1e-9*max(math.Abs(c.CFG), 1) }
 
 // Euler takes x from the first noise level to the last, in place, and keeps it
@@ -66,8 +65,8 @@ func Euler(ctx context.Context, x []float32, cfg Config, predict Predict) error 
 	return nil
 }
 
-// Denoised is the estimate of x0 into dst: x - sigma*v for each prediction,
-// combined by cfg; a nil uncond leaves cond alone.
+// Denoised writes the estimate of x0 to dst. It computes x - sigma*v for each prediction v, and combines both with
+// the guidance scale cfg. If uncond is nil, it uses only cond.
 func Denoised(dst, x []float32, sigma float32, cond, uncond []float32, cfg float32) {
 	for i, v := range x {
 		c := v - float32(cond[i]*sigma)

@@ -13,10 +13,9 @@ type Levels struct {
 	multiplier float64
 }
 
-// SizeShift is mu for an image of that size in pixels, as ComfyUI's node
-// ModelSamplingFlux computes it for any model: linear in the number of tokens (16x16 pixels each),
-// baseShift at 256 of them and maxShift at 4096. The node's defaults are 0.5
-// and 1.15.
+// SizeShift returns mu for an image of this size in pixels, as ComfyUI's node ModelSamplingFlux computes it for
+// any model. It is linear in the number of 16x16-pixel tokens, with baseShift at 256 tokens and maxShift at 4096.
+// The node's defaults are 0.5 and 1.15.
 func SizeShift(width, height int, baseShift, maxShift float64) float64 {
 	slope := (maxShift - baseShift) / (4096 - 256)
 	offset := baseShift - float64(slope*256)
@@ -48,14 +47,14 @@ func newLevels(n int, multiplier float64, sigma func(float64) float64) *Levels {
 	return l
 }
 
-// Timestep is what the model is given as time at that sigma.
+// Timestep returns the timestep that the model receives at this sigma.
 func (l *Levels) Timestep(sigma float32) float32 { return sigma * float32(l.multiplier) }
 
-// Min is the smallest sigma of the table.
+// Min returns the smallest sigma of the table.
 func (l *Levels) Min() float32 { return l.table[0] }
 
-// Max is the largest sigma; 1 for a flow model.
+// Max returns the largest sigma, which is 1 for a flow model.
 func (l *Levels) Max() float32 { return l.table[len(l.table)-1] }
 
-// at is sigma of a timestep, which may lie between two levels.
+// at returns the sigma of a timestep, which may lie between two levels.
 func (l *Levels) at(timestep float64) float32 { return float32(l.sigma(timestep / l.multiplier)) }

@@ -12,8 +12,7 @@ import (
 	"github.com/distorch/distorch/model/numeric"
 )
 
-// Scheduler chooses which noise levels a picture's steps visit; the names are
-// ComfyUI's.
+// Scheduler chooses the noise levels of a sampling run's steps. The names are ComfyUI's.
 type Scheduler string
 
 // The schedulers.
@@ -29,15 +28,15 @@ const (
 	KLOptimal       Scheduler = "kl_optimal"
 )
 
-// maxSteps bounds what a request can ask for; no table has more levels.
+// maxSteps limits the steps of a request. No table has more levels.
 const maxSteps = 10_000
 
-// Schedulers are all schedulers.
+// Schedulers returns all schedulers.
 func Schedulers() []Scheduler {
 	return []Scheduler{Simple, SGMUniform, Karras, Exponential, DDIMUniform, Beta, Normal, LinearQuadratic, KLOptimal}
 }
 
-// ParseScheduler is the scheduler of that name.
+// ParseScheduler returns the scheduler with this name.
 func ParseScheduler(name string) (Scheduler, error) {
 	if slices.Contains(Schedulers(), Scheduler(name)) {
 		return Scheduler(name), nil
@@ -49,9 +48,8 @@ func ParseScheduler(name string) (Scheduler, error) {
 	return "", fmt.Errorf("unknown scheduler %q; known are %s", name, strings.Join(names, ", "))
 }
 
-// Sigmas are the noise levels of a picture from the largest to 0, one more
-// than steps. ddim_uniform and beta can give a few levels more or fewer, as in
-// ComfyUI: the number of steps is one less than the number of levels.
+// Sigmas returns the steps+1 noise levels of a sampling run, from the largest to 0. As in ComfyUI, ddim_uniform
+// and beta can return a few more or fewer, which changes the number of steps.
 func (l *Levels) Sigmas(s Scheduler, steps int) ([]float32, error) {
 	if steps < 1 || steps > maxSteps {
 		return nil, fmt.Errorf("steps %d is not between 1 and %d", steps, maxSteps)
@@ -80,8 +78,8 @@ func (l *Levels) Sigmas(s Scheduler, steps int) ([]float32, error) {
 	return nil, err
 }
 
-// DenoiseSigmas are the levels when only a share denoise in (0,1] of the noise
-// is added to a latent: the last steps+1 levels of a longer schedule.
+// DenoiseSigmas returns the noise levels for a latent to which only the fraction denoise, in (0,1], of the noise
+// is added. They are the last steps+1 levels of a longer schedule.
 func (l *Levels) DenoiseSigmas(s Scheduler, steps int, denoise float64) ([]float32, error) {
 	if denoise > 0.9999 && denoise <= 1 {
 		return l.Sigmas(s, steps)
@@ -109,7 +107,7 @@ func (l *Levels) simple(steps int) []float32 {
 	return out
 }
 
-// linspace is n numbers from a to b inclusive, in float32 as torch makes them.
+// linspace returns n evenly spaced numbers from a to b inclusive, rounded to float32 as in torch.
 func linspace(a, b float64, n int) []float64 {
 	out := make([]float64, n)
 	step := 0.0
@@ -240,7 +238,7 @@ func (l *Levels) klOptimal(steps int) []float32 {
 	return out
 }
 
-// arctan of x in [0,1]: an approximation, then steps of third order.
+// arctan returns the arctangent of x in [0,1]. It refines an approximation by third-order iterations.
 func arctan(x float64) float64 {
 	y := x / (1 + float64(0.28*x*x))
 	for range 4 {

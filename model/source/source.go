@@ -20,7 +20,7 @@ import (
 	"github.com/zeebo/blake3"
 )
 
-// Source is bytes of a known size read by position: a file, or *bytes.Reader.
+// Source is a sequence of bytes of known size with random access, such as a file or a *bytes.Reader.
 type Source interface {
 	io.ReaderAt
 	Size() int64
@@ -38,7 +38,7 @@ type File struct {
 	size int64
 }
 
-// Size is the length that the file had when it was opened.
+// Size returns the length that the file had when it was opened.
 func (f File) Size() int64 { return f.size }
 
 // Open opens a regular file.
@@ -57,23 +57,22 @@ func Open(path string) (File, error) {
 	return File{f, info.Size()}, nil
 }
 
-// Extent is where a tensor's bytes lie.
+// Extent is the location of a tensor's bytes.
 type Extent struct{ Offset, Size int64 }
 
-// quickPrefix is how much of each tensor the quick id covers. Two fine-tunes
-// can share a header; they do not share the beginning of every tensor.
+// quickPrefix is the number of bytes of each tensor that the quick id covers. Two fine-tunes can share a header,
+// but not the beginning of every tensor.
 const quickPrefix = 64 << 10
 
-// QuickID names a file's content well enough to plan and to load one's own
-// file: BLAKE3, in hexadecimal, over a label of the format, the header's bytes,
-// the file's size and the first 64 KiB of each tensor in the given order. It
-// reads about 50 MB of a FLUX.1 checkpoint. read fills dst from an offset.
+// QuickID identifies a file's content well enough to plan, and to load a node's own file. It is the hexadecimal
+// BLAKE3 hash of the format's label, the header, the file's size, and the first 64 KiB of each tensor in the given
+// order. It reads about 50 MB of a FLUX.1 checkpoint. read fills dst from an offset.
 func QuickID(label string, header, size int64, tensors []Extent, read func(dst []byte, at int64) error) (string, error) {
 	h := blake3.New()
 	var number [8]byte
 	add := func(b []byte) {
 		binary.LittleEndian.PutUint64(number[:], uint64(len(b)))
-		_, _ = h.Write(number[:]) // a hash takes every write
+		_, _ = h.Write(number[:]) // writes to a hash never fail
 		_, _ = h.Write(b)
 	}
 	add([]byte(label))

@@ -14,10 +14,10 @@ import (
 	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
-// ErrUnsupported is a sound file of a form that this build does not read.
+// ErrUnsupported matches the error for a valid file in a format that this build does not read.
 var ErrUnsupported = errors.New("a form that this build does not read")
 
-// MistakenError says what a file is that lies under a model's name and is none.
+// MistakenError reports a file that has a model's name but other content, and how to fix that.
 type MistakenError struct {
 	What  string // "a Git LFS pointer, not the file that it stands for"
 	Mend  string // "run `git lfs pull` in its folder"
@@ -26,19 +26,19 @@ type MistakenError struct {
 
 func (e *MistakenError) Error() string { return "this is " + e.What + ": " + e.Mend }
 
-// Is reports a sound file of another format as ErrUnsupported.
+// Is matches ErrUnsupported for a valid file in another format.
 func (e *MistakenError) Is(target error) bool { return target == ErrUnsupported && e.sound }
 
-// beginning is how much of a file tells what it is.
+// beginning is the number of bytes from which a file's type is detected.
 const beginning = 512
 
-// Mistake says what src is by its first bytes, if it is something that people
-// find under a model's name; nil otherwise. Readers call it for files that
-// cannot be theirs.
+// Mistake returns a *MistakenError if the first bytes of src identify content that is often found under a model's
+// name, such as a Git LFS pointer. Otherwise it returns nil. Readers call it for files that are not in their
+// format.
 func Mistake(src Source) error {
 	begin := make([]byte, min(src.Size(), beginning))
 	if n, _ := src.ReadAt(begin, 0); n < len(begin) || n == 0 {
-		return nil // whoever reads on says what is wrong
+		return nil // the caller's own error describes the fault
 	}
 	for _, k := range kinds() {
 		for _, magic := range k.begins {
@@ -79,10 +79,10 @@ func kinds() []kind {
 	}
 }
 
-// mistakenText names text: a page or a message in a model's place.
+// mistakenText returns an error for a web page or other text, and nil for binary data.
 func mistakenText(begin []byte) error {
 	text := strings.TrimPrefix(string(begin), "\ufeff")
-	for len(text) > 0 && !utf8.ValidString(text) { // a character that the end cuts
+	for len(text) > 0 && !utf8.ValidString(text) { // the last character may be truncated
 		if len(begin) < beginning || len(begin)-len(text) >= utf8.UTFMax {
 			return nil
 		}

@@ -8,10 +8,11 @@ import (
 	"math"
 )
 
-// Blocks of ggml (https://github.com/ggml-org/ggml, ggml-common.h; the layouts
-// are those of the GGUF format). A value is scale·code, or scale·code-minimum;
-// f16 scales times the few bits of a code fit float32, so products are exact
-// and only the minimum's subtraction rounds. FMA or not is the same.
+// f16 reads a float16 scale of a ggml block.
+//
+// The blocks have the layouts of the GGUF format (https://github.com/ggml-org/ggml, ggml-common.h). A value is
+// scale·code, or scale·code-minimum. The product of an f16 scale and the few bits of a code is exact in float32,
+// so only the subtraction rounds. The result is therefore the same with and without FMA.
 
 func f16(b []byte) float32 { return F32FromF16(binary.LittleEndian.Uint16(b)) }
 
@@ -34,7 +35,7 @@ func blocksToBF16(dst []uint16, src []byte, d DType) {
 	}
 }
 
-// expandBlock expands one block. Direct calls keep the buffers on the stack.
+// expandBlock dequantises one block. Direct calls keep the buffers on the stack.
 func expandBlock(dst []float32, src []byte, d DType) {
 	switch d {
 	case Q8_0:
@@ -78,7 +79,7 @@ func expandBlock(dst []float32, src []byte, d DType) {
 	}
 }
 
-// expandQ8_0: d f16, 32 int8 codes.
+// expandQ8_0 reads a scale d in f16, and 32 int8 codes.
 func expandQ8_0(dst []float32, src []byte) {
 	d := f16(src)
 	out, q := (*[32]float32)(dst), (*[32]byte)(src[2:])
@@ -87,8 +88,8 @@ func expandQ8_0(dst []float32, src []byte) {
 	}
 }
 
-// expandQ4_0: d f16, 16 bytes; byte i holds elements i (low nibble) and i+16,
-// each code 8 too high.
+// expandQ4_0 reads d in f16, and 16 bytes of codes with a bias of 8. Byte i holds element i in its low nibble, and
+// element i+16 in its high one.
 func expandQ4_0(dst []float32, src []byte) {
 	d := f16(src)
 	out, q := (*[32]float32)(dst), (*[16]byte)(src[2:])
@@ -98,7 +99,7 @@ func expandQ4_0(dst []float32, src []byte) {
 	}
 }
 
-// expandQ4_1: d, m f16, nibbles as in Q4_0; value d·code+m.
+// expandQ4_1 reads d and m in f16, and nibbles as in Q4_0. A value is d·code+m.
 func expandQ4_1(dst []float32, src []byte) {
 	d, m := f16(src), f16(src[2:])
 	out, q := (*[32]float32)(dst), (*[16]byte)(src[4:])
@@ -108,7 +109,7 @@ func expandQ4_1(dst []float32, src []byte) {
 	}
 }
 
-// expandQ5_0: d f16, 32 fifth bits, nibbles as in Q4_0; codes 16 too high.
+// expandQ5_0 reads d in f16, 32 fifth bits, and nibbles as in Q4_0. Codes have a bias of 16.
 func expandQ5_0(dst []float32, src []byte) {
 	d, high := f16(src), binary.LittleEndian.Uint32(src[2:])
 	out, q := (*[32]float32)(dst), (*[16]byte)(src[6:])
@@ -118,7 +119,7 @@ func expandQ5_0(dst []float32, src []byte) {
 	}
 }
 
-// expandQ5_1: d, m f16, 32 fifth bits, nibbles; value d·code+m.
+// expandQ5_1 reads d and m in f16, 32 fifth bits, and nibbles. A value is d·code+m.
 func expandQ5_1(dst []float32, src []byte) {
 	d, m, high := f16(src), f16(src[2:]), binary.LittleEndian.Uint32(src[4:])
 	out, q := (*[32]float32)(dst), (*[16]byte)(src[8:])
@@ -128,9 +129,9 @@ func expandQ5_1(dst []float32, src []byte) {
 	}
 }
 
-// expandQ2_K: 16 bytes of scale (low nibble) and minimum (high) for 16 elements
-// each, 64 bytes of two-bit codes, d, dmin f16. 32 bytes of codes hold 128
-// elements: bits 2j, 2j+1 of them the j-th 32.
+// expandQ2_K reads 16 bytes with a scale (low nibble) and a minimum (high nibble) for 16 elements each, 64 bytes
+// of two-bit codes, and d and dmin in f16. Every 32 bytes of codes hold 128 elements, with the j-th 32 elements in
+// bits 2j and 2j+1.
 func expandQ2_K(dst []float32, src []byte) {
 	d, dmin := f16(src[80:]), f16(src[82:])
 	scales := src[:16]
@@ -144,9 +145,8 @@ func expandQ2_K(dst []float32, src []byte) {
 	}
 }
 
-// expandQ3_K: 32 bytes of third bits, 64 bytes of two-bit codes (as in Q2_K),
-// 12 bytes of 16 scales of six bits, d f16. Scales are 32 too high; a code is 4
-// too high where its third bit is not set.
+// expandQ3_K reads 32 bytes of third bits, 64 bytes of two-bit codes as in Q2_K, 12 bytes with 16 six-bit scales,
+// and d in f16. Scales have a bias of 32. A code whose third bit is clear has a bias of 4.
 func expandQ3_K(dst []float32, src []byte) {
 	d := f16(src[108:])
 	packed := src[96:108]
@@ -162,8 +162,7 @@ func expandQ3_K(dst []float32, src []byte) {
 	}
 }
 
-// kScale is scale and minimum g of the 12 bytes in which Q4_K and Q5_K keep
-// eight of each, six bits wide.
+// kScale returns scale and minimum g from the 12 bytes in which Q4_K and Q5_K pack eight six-bit values of each.
 func kScale(b []byte, g int) (scale, minimum byte) {
 	if g < 4 {
 		return b[g] & 63, b[g+4] & 63
@@ -171,8 +170,8 @@ func kScale(b []byte, g int) (scale, minimum byte) {
 	return b[g+4]&15 | b[g-4]>>6<<4, b[g+4]>>4 | b[g]>>6<<4
 }
 
-// expandQ4_K: d, dmin f16, 12 bytes of scales and minimums for 32 elements
-// each, 128 bytes of nibbles: 32 bytes hold 64 elements, the low nibbles first.
+// expandQ4_K reads d and dmin in f16, 12 bytes of scales and minimums for 32 elements each, and 128 bytes of
+// nibbles. Every 32 bytes hold 64 elements, with the low nibbles first.
 func expandQ4_K(dst []float32, src []byte) {
 	d, dmin := f16(src), f16(src[2:])
 	for g := 0; g < 8; g += 2 {
@@ -187,8 +186,8 @@ func expandQ4_K(dst []float32, src []byte) {
 	}
 }
 
-// expandQ5_K: as Q4_K with 32 bytes of fifth bits in front of the nibbles; bit
-// g of byte i belongs to element 32g+i.
+// expandQ5_K is like expandQ4_K, with 32 bytes of fifth bits before the nibbles. Bit g of byte i belongs to
+// element 32g+i.
 func expandQ5_K(dst []float32, src []byte) {
 	d, dmin := f16(src), f16(src[2:])
 	high := (*[32]byte)(src[16:])
@@ -205,9 +204,9 @@ func expandQ5_K(dst []float32, src []byte) {
 	}
 }
 
-// expandQ6_K: 128 bytes of low nibbles, 64 bytes of two high bits, 16 int8
-// scales for 16 elements each, d f16; codes are 32 too high. Each half holds
-// 128 elements: nibbles of 64 bytes low then high, bits 2j of 32 bytes.
+// expandQ6_K reads 128 bytes of low nibbles, 64 bytes of high bit pairs, 16 int8 scales for 16 elements each, and
+// d in f16. Codes have a bias of 32. Each half holds 128 elements: the low and then the high nibbles of 64 bytes,
+// with bits 2j and 2j+1 of 32 bytes for the j-th 32 elements.
 func expandQ6_K(dst []float32, src []byte) {
 	d := f16(src[208:])
 	for g := range 16 {
@@ -226,7 +225,7 @@ func expandQ6_K(dst []float32, src []byte) {
 // iq4Values are the levels of IQ4_NL and IQ4_XS.
 var iq4Values = [16]float32{-127, -104, -83, -65, -49, -35, -22, -10, 1, 13, 25, 38, 53, 69, 89, 113}
 
-// expandIQ4_NL: d f16, nibbles as in Q4_0, which name levels.
+// expandIQ4_NL reads d in f16, and nibbles as in Q4_0 that index iq4Values.
 func expandIQ4_NL(dst []float32, src []byte) {
 	iq4(dst, src[2:], f16(src))
 }
@@ -239,8 +238,8 @@ func iq4(dst []float32, src []byte, scale float32) {
 	}
 }
 
-// expandIQ4_XS: d f16, two high bits of eight scales, their low nibbles in 4
-// bytes, then 16 bytes of nibbles for 32 elements each. Scales are 32 too high.
+// expandIQ4_XS reads d in f16, the two high bits of eight scales, their low nibbles in 4 bytes, and 16 bytes of
+// nibbles for every 32 elements. Scales have a bias of 32.
 func expandIQ4_XS(dst []float32, src []byte) {
 	d, high := f16(src), binary.LittleEndian.Uint16(src[2:])
 	for g := range 8 {
@@ -250,8 +249,7 @@ func expandIQ4_XS(dst []float32, src []byte) {
 	}
 }
 
-// expandF8E4M3B64: scale f32, 64 codes of F8_E4M3; value scale·code, rounded
-// once.
+// expandF8E4M3B64 reads a scale in f32, and 64 codes in F8_E4M3. A value is scale·code, rounded once.
 func expandF8E4M3B64(dst []float32, src []byte) {
 	scale := math.Float32frombits(binary.LittleEndian.Uint32(src))
 	out, q := (*[64]float32)(dst), (*[64]byte)(src[4:])

@@ -5,14 +5,12 @@ package tensor
 
 import "fmt"
 
-// DType is how elements are stored: a type of the safetensors format
-// (https://github.com/huggingface/safetensors, Dtype), a block type of GGUF
-// (ggml), or a block type of this program. The zero value is none of them. The numbers are not stored anywhere: on the wire and in files a
-// DType is its name.
+// DType is the storage format of a tensor's elements. It is a type of the safetensors format
+// (https://github.com/huggingface/safetensors, Dtype), a block type of GGUF (ggml), or a block type of this
+// program. The zero value is invalid. Files and messages store a DType's name, never its number.
 type DType uint8
 
-// The element types of the safetensors format, then those of blocks, which
-// are named as GGUF names them.
+// The element types of the safetensors format, followed by the block types under their GGUF names.
 const (
 	Invalid DType = iota
 	Bool
@@ -53,19 +51,18 @@ const (
 	IQ4_XS
 	MXFP4
 
-	// Blocks of this program, which no file has: those in which it keeps weights
-	// by choice, and those in which codes of quantised safetensors stand with
-	// their scales.
+	// This program's own block types, which no file has. They hold weights that it quantises itself, and the codes
+	// of quantised safetensors together with their scales.
 	F8E4M3B64
 	I8B64  // int8 codes
-	I8H16  // int8 codes of rows that were rotated with a Hadamard matrix of size 16
-	I8H64  // of size 64
-	I8H256 // of size 256
-	F8MX32 // F8_E4M3 codes with a power of two for 32
-	F4NV64 // E2M1 codes with a scale for 16 and one for all
+	I8H16  // int8 codes of rows that were rotated by a Hadamard matrix of size 16
+	I8H64  // the same with size 64
+	I8H256 // the same with size 256
+	F8MX32 // F8_E4M3 codes with a power-of-two scale per 32 elements
+	F4NV64 // E2M1 codes with a scale per 16 elements and one per block
 
-	// Codes of 4 and 6 bits that stand for those of I8H16, I8H64 and I8H256; in
-	// I4S and I6S by way of a scale for 16.
+	// Codes of 4 and 6 bits that decode to those of I8H16, I8H64 and I8H256. I4S and I6S also have a scale per 16
+	// elements.
 	I4H16
 	I4H64
 	I4H256
@@ -80,8 +77,8 @@ const (
 
 type dtypeFacts struct {
 	name string
-	bits int // of one element; 0 where blocks of elements share scales
-	// block is how many elements share scales, and bytes their size.
+	bits int // per element; 0 for block types
+	// block is the number of elements that share scales, and bytes is their size.
 	block, bytes int
 }
 
@@ -141,7 +138,7 @@ var dtypes = [numDTypes]dtypeFacts{
 	I6SH256:   {name: "I6S_H256", block: 256, bytes: 212},
 }
 
-// ParseDType is the DType of a name such as "BF16", "F8_E4M3" or "Q4_K".
+// ParseDType returns the DType with a name such as "BF16", "F8_E4M3" or "Q4_K".
 func ParseDType(name string) (DType, error) {
 	for d := Bool; d < numDTypes; d++ {
 		if dtypes[d].name == name {
@@ -151,7 +148,7 @@ func ParseDType(name string) (DType, error) {
 	return Invalid, fmt.Errorf("unknown dtype %q", name)
 }
 
-// String is the name that the safetensors or GGUF format uses.
+// String returns the name that the safetensors or GGUF format uses.
 func (d DType) String() string {
 	if d >= numDTypes {
 		return fmt.Sprintf("DType(%d)", uint8(d))
@@ -159,8 +156,7 @@ func (d DType) String() string {
 	return dtypes[d].name
 }
 
-// Bits is the width of one element in bits; 0 for an invalid DType and for
-// blocks (Block).
+// Bits returns the width of one element in bits. It is 0 for block types and for an invalid DType.
 func (d DType) Bits() int {
 	if d >= numDTypes {
 		return 0
@@ -168,9 +164,8 @@ func (d DType) Bits() int {
 	return dtypes[d].bits
 }
 
-// Size is the width of one element in bytes; 0 where elements are packed more
-// than one to a byte (F4, F6), lie in blocks, or the DType is invalid. Block,
-// RowBytes and Shape.Bytes cover all of them.
+// Size returns the width of one element in bytes. It is 0 for packed types (F4, F6), block types and an invalid
+// DType. Block, RowBytes and Shape.Bytes work for packed and block types too.
 func (d DType) Size() int {
 	if d.Bits()%8 != 0 {
 		return 0
@@ -178,9 +173,9 @@ func (d DType) Size() int {
 	return d.Bits() / 8
 }
 
-// Block is the smallest run of elements that fills whole bytes, and how many:
-// 1 element of Size bytes for plain types, 256 in 144 bytes for Q4_K, 4 in 3
-// bytes for F6; 0, 0 for an invalid DType.
+// Block returns the smallest number of elements that fills whole bytes, and that number of bytes. That is 1
+// element of Size bytes for plain types, 256 elements in 144 bytes for Q4_K, and 4 in 3 bytes for F6. Both are 0
+// for an invalid DType.
 func (d DType) Block() (elements, bytes int) {
 	switch {
 	case !d.Valid():
@@ -199,12 +194,10 @@ func gcd(a, b int) int {
 	return a
 }
 
-// Blocked says whether elements share scales, so that none can be read without
-// its block.
+// Blocked reports whether elements share scales, so that they can only be read in whole blocks.
 func (d DType) Blocked() bool { return d < numDTypes && dtypes[d].block > 0 }
 
-// RowBytes is the size of k elements, a multiple of Block's; a rest is not
-// counted.
+// RowBytes returns the size of k elements. A partial block at the end is not counted.
 func (d DType) RowBytes(k int64) int64 {
 	elements, bytes := d.Block()
 	if elements == 0 {
@@ -213,10 +206,10 @@ func (d DType) RowBytes(k int64) int64 {
 	return k / int64(elements) * int64(bytes)
 }
 
-// Valid says whether d is one of the types.
+// Valid reports whether d is a known type.
 func (d DType) Valid() bool { return d > Invalid && d < numDTypes }
 
-// Float says whether ToF32 and ToBF16 read d.
+// Float reports whether ToF32 and ToBF16 can read d.
 func (d DType) Float() bool {
 	switch d {
 	case F8E5M2, F8E4M3, F8E8M0, F8E4M3FNUZ, F8E5M2FNUZ, F16, BF16, F32, F64:
@@ -225,7 +218,7 @@ func (d DType) Float() bool {
 	return d.Blocked()
 }
 
-// MarshalText is the name.
+// MarshalText returns the name.
 func (d DType) MarshalText() ([]byte, error) {
 	if !d.Valid() {
 		return nil, fmt.Errorf("dtype %d has no name", uint8(d))
@@ -233,7 +226,7 @@ func (d DType) MarshalText() ([]byte, error) {
 	return []byte(d.String()), nil
 }
 
-// UnmarshalText reads a name.
+// UnmarshalText parses a name.
 func (d *DType) UnmarshalText(text []byte) error {
 	v, err := ParseDType(string(text))
 	if err != nil {

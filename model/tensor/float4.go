@@ -8,14 +8,14 @@ import (
 	"math"
 )
 
-// f4E2M1 are the values of F4's 16 codes: a sign, two bits of exponent, one of
-// mantissa (OCP Microscaling Formats, E2M1).
+// f4E2M1 has the values of F4's 16 codes, which consist of a sign, two exponent bits and one mantissa bit (OCP
+// Microscaling Formats, E2M1).
 var f4E2M1 = [16]float32{
 	0, 0.5, 1, 1.5, 2, 3, 4, 6,
 	float32(math.Copysign(0, -1)), -0.5, -1, -1.5, -2, -3, -4, -6,
 }
 
-// f8E8M0 is 2^(e-127); a scale of 0 stands for zeros.
+// f8E8M0Scale returns 2^(e-127), except that an e of 0 gives 0.
 func f8E8M0Scale(e byte) float32 {
 	if e == 0 {
 		return 0
@@ -23,8 +23,8 @@ func f8E8M0Scale(e byte) float32 {
 	return f8E8M0.f32[e]
 }
 
-// expandMXFP4: scale E8M0, 16 bytes of E2M1 codes as in Q4_0. ggml takes half the
-// scale times twice the value, so that 255 is a number too; exact.
+// expandMXFP4 reads a scale in E8M0, and 16 bytes of E2M1 codes that are ordered as in Q4_0. Like ggml, it
+// multiplies half the scale by twice the value, so that the scale 255 is a number too. The result is exact.
 func expandMXFP4(dst []float32, src []byte) {
 	half := math.Float32frombits(0x00200000 << src[0]) // 2^-128 and 2^-127 are denormal
 	if src[0] > 1 {
@@ -37,7 +37,7 @@ func expandMXFP4(dst []float32, src []byte) {
 	}
 }
 
-// expandF8MX32: scale E8M0, 32 codes of F8_E4M3; exact.
+// expandF8MX32 reads a scale in E8M0, and 32 codes in F8_E4M3. The result is exact.
 func expandF8MX32(dst []float32, src []byte) {
 	scale := f8E8M0Scale(src[0])
 	out, q := (*[32]float32)(dst), (*[32]byte)(src[1:])
@@ -46,9 +46,9 @@ func expandF8MX32(dst []float32, src []byte) {
 	}
 }
 
-// expandF4NV64: scale f32, four scales of F8_E4M3 for 16 elements each, 32 bytes
-// of E2M1 codes, the even element in the high nibble. The product of code and
-// small scale is exact, that with the large one rounded once.
+// expandF4NV64 reads a scale in f32, four scales in F8_E4M3 for 16 elements each, and 32 bytes of E2M1 codes with
+// the even element in the high nibble. The product of a code and its small scale is exact. The product with the
+// f32 scale is rounded once.
 func expandF4NV64(dst []float32, src []byte) {
 	scale := math.Float32frombits(binary.LittleEndian.Uint32(src))
 	for g := range 4 {

@@ -8,19 +8,18 @@ import (
 	"math"
 )
 
-// Blocks of int8 codes behind the float32 scale of their row. A row of an I8_H
-// block was multiplied with the orthogonal Hadamard matrix H of the block's
-// size before it was quantised (A⊗A⊗…/√G with A = [+ + + -; + + - +; + - + +;
-// - + + +]), which is its own inverse: its values are scale·(codes·H).
+// An int8 block has the float32 scale of its row, followed by the codes. Before an I8_H block was quantised, its
+// row was multiplied by the orthogonal Hadamard matrix H of the block's size G. H is A⊗A⊗…/√G, where A has the
+// rows (+ + + -), (+ + - +), (+ - + +) and (- + + +). H is its own inverse, so the block's values are
+// scale·(codes·H).
 
-// MaxRotation is the largest Hadamard matrix whose sums of int8 codes are exact
-// in float32.
+// MaxRotation is the size of the largest Hadamard matrix whose sums of int8 codes are exact in float32.
 const MaxRotation = 1 << 16
 
-// ExpandInt8 is scale·codes, for codes of a row that was rotated in groups of a
-// power of 4 up to MaxRotation, or was not (group 1). Sums of codes are exact and
-// √group is a power of two, so that only the scale's product rounds. group
-// divides len(dst) = len(codes).
+// ExpandInt8 dequantises the codes of a row that was rotated in groups of group elements. group is a power of 4 up
+// to MaxRotation, or 1 for no rotation. It must divide len(dst), which must equal len(codes).
+//
+// Sums of codes are exact and √group is a power of two, so only the product with scale rounds.
 func ExpandInt8(dst []float32, codes []byte, scale float32, group int) {
 	for i, b := range codes {
 		dst[i] = float32(int8(b))
@@ -41,13 +40,13 @@ func ExpandInt8(dst []float32, codes []byte, scale float32, group int) {
 	}
 }
 
-// expandI8: scale f32, len(dst) int8 codes, rotated in groups of group.
+// expandI8 reads a scale in f32, and len(dst) int8 codes that were rotated in groups of group.
 func expandI8(dst []float32, src []byte, group int) {
 	ExpandInt8(dst, src[4:4+len(dst)], math.Float32frombits(binary.LittleEndian.Uint32(src)), group)
 }
 
-// Int8 says whether a weight stored as d can be multiplied as int8 codes, and the
-// size of the Hadamard matrix that its rows were rotated with; 1 for none.
+// Int8 reports whether a weight stored as d can be multiplied as int8 codes. group is the size of the Hadamard
+// matrix that rotated its rows, or 1 for no rotation.
 func (d DType) Int8() (group int, ok bool) {
 	switch d.Int8Blocks() {
 	case I8B64:

@@ -9,17 +9,18 @@ import (
 	"math"
 )
 
-// Blocks of I4_H, I4S_H and I6S_H hold the int8 codes of an I8_H block in 4 or 6
-// bits: the float32 scale of the row; in I4S and I6S a scale of F8_E4M3 for each
-// 16 codes; the lower four bits of all codes, the even one's in the low half of a
-// byte; in I6S their upper two bits, four codes in a byte from the lowest bits on.
+// Blocks of I4_H, I4S_H and I6S_H hold the int8 codes of an I8_H block in 4 or 6 bits. They consist of:
+//   - the float32 scale of the row
+//   - in I4S and I6S, one F8_E4M3 scale per 16 codes
+//   - the low four bits of all codes, with the even code in the low nibble
+//   - in I6S, the high two bits, with four codes per byte from the lowest bits on
 //
-// A code of I4 is the int8 code, in two's complement. Those of I4S and I6S stand
-// for levels, -8 to 7 and -32 to 31: the int8 code is level·scale, rounded to
-// float32, then to the nearest even whole number, within ±127.
+// An I4 code is the int8 code in two's complement. I4S and I6S codes are levels from -8 to 7 and from -32 to 31.
+// Their int8 code is level·scale, rounded to float32, then to the nearest integer with ties to even, and clamped
+// to ±127.
 
-// relativeCodes are the int8 codes of the levels from -32 on, by the bits of the
-// scale; 0 where that is not a number.
+// relativeCodes has the int8 code of each level from -32 on, indexed by the bits of the scale. It is 0 if the
+// scale is NaN.
 var relativeCodes = func() (out [256][64]int8) {
 	for s := range out {
 		for i := range out[s] {
@@ -32,8 +33,8 @@ var relativeCodes = func() (out [256][64]int8) {
 	return out
 }()
 
-// Int8Blocks is the type of int8 codes for which those of d stand; d itself where
-// they stand for none.
+// Int8Blocks returns the int8 block type to which a 4-bit or 6-bit type decodes. It returns d itself for other
+// types.
 func (d DType) Int8Blocks() DType {
 	switch d {
 	case I4H16, I4SH16, I6SH16:
@@ -46,7 +47,7 @@ func (d DType) Int8Blocks() DType {
 	return d
 }
 
-// ToInt8Blocks writes blocks of d as those of d.Int8Blocks.
+// ToInt8Blocks converts blocks of d to blocks of d.Int8Blocks.
 func ToInt8Blocks(dst, src []byte, d DType) error {
 	_, from := d.Block()
 	codes, to := d.Int8Blocks().Block()

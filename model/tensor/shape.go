@@ -16,9 +16,8 @@ import (
 // shape is a scalar of one element.
 type Shape []int64
 
-// Elements is the product of the dimensions, or an error that names a negative
-// dimension or a product beyond int64. A shape with a zero dimension has no
-// elements, whatever the others are.
+// Elements returns the product of the dimensions. It returns an error for a negative dimension or an overflow of
+// int64. A shape with a zero dimension has no elements, however large the others are.
 func (s Shape) Elements() (int64, error) {
 	n, empty := uint64(1), false
 	overflow := false
@@ -45,10 +44,9 @@ func (s Shape) Elements() (int64, error) {
 	return int64(n), nil
 }
 
-// ReadAs says whether elements that are stored in shape s can be read in
-// another, row-major: in that of as many elements and another number of
-// dimensions, as a kernel of a convolution is the matrix of its patches. Shapes
-// of one number of dimensions must be equal: a transposed matrix is another.
+// ReadAs reports whether row-major elements of shape s can be read in the shape as. Shapes of different ranks need
+// only have equal numbers of elements, as a convolution kernel can be read as a matrix. Shapes of one rank must be
+// equal, so that a transposed matrix is rejected.
 func (s Shape) ReadAs(as Shape) bool {
 	if len(s) == len(as) {
 		return s.Equal(as)
@@ -67,9 +65,9 @@ func checkNonNegative(s Shape) error {
 	return nil
 }
 
-// Bytes is the size of a contiguous tensor of this shape and dtype. Packed
-// elements (F4, F6) must fill whole bytes, as the safetensors format asks;
-// blocks must fill rows, so the last dimension is a multiple of DType.Block.
+// Bytes returns the size of a contiguous tensor of this shape and dtype. Packed elements (F4, F6) must fill whole
+// bytes, as the safetensors format requires. For block types, the last dimension must be a multiple of
+// DType.Block.
 func (s Shape) Bytes(d DType) (Bytes, error) {
 	n, err := s.Elements()
 	if err != nil {
@@ -91,7 +89,7 @@ func (s Shape) Bytes(d DType) (Bytes, error) {
 	return Bytes(hi<<61 | lo>>3), nil
 }
 
-// blocks is Bytes of n elements in blocks.
+// blocks is Bytes for n elements of a block type.
 func (s Shape) blocks(n int64, d DType) (Bytes, error) {
 	elements, size := d.Block()
 	if last := len(s) - 1; last < 0 || s[last]%int64(elements) != 0 {
@@ -104,13 +102,13 @@ func (s Shape) blocks(n int64, d DType) (Bytes, error) {
 	return Bytes(lo), nil
 }
 
-// Equal says whether both have the same dimensions.
+// Equal reports whether both shapes have the same dimensions.
 func (s Shape) Equal(o Shape) bool { return slices.Equal(s, o) }
 
-// Clone is a copy that shares nothing with s.
+// Clone returns a copy that shares no memory with s.
 func (s Shape) Clone() Shape { return slices.Clone(s) }
 
-// String is "[16,64]"; a scalar is "[]".
+// String returns a text such as "[16,64]", or "[]" for a scalar.
 func (s Shape) String() string {
 	var b strings.Builder
 	b.WriteByte('[')

@@ -24,7 +24,7 @@ type Known struct {
 	Name     string
 	Title    string
 	Source   string // where the shapes are published
-	Branches int    // forwards of one step: 2 with classifier-free guidance
+	Branches int    // forwards per step: 2 with classifier-free guidance
 	Default  Workload
 
 	model arch.Params
@@ -38,27 +38,25 @@ const (
 	maxBatch       = 64
 )
 
-// Workload is a request that a model is planned for; zero values take the
-// model's own.
+// Workload is the request that a model is planned for. Zero values select the model's defaults.
 type Workload struct {
 	Width, Height int // pixels
-	Frames        int // of a video; models of pictures have 1
+	Frames        int // 1 for image models
 	Text          int // tokens
-	Batch         int // requests in one forward; 1 when 0
+	Batch         int // requests per forward; 0 means 1
 	References    []Size
-	Mask          bool // an attention mask goes with the stream from block to block
-	// More are words that the model's family has of its own, such as controls; one that
-	// is missing is as in the model's own workload.
+	Mask          bool // an attention mask is passed from block to block
+	// More has the family's own request parameters, such as controls. A missing one takes the model's default.
 	More map[string]int64
 
-	Compute placement.DType // bf16, f16 or f32; bf16 when empty
-	Stored  placement.DType // of the weights in the file; Compute when empty
+	Compute placement.DType // bf16, f16 or f32; empty means bf16
+	Stored  placement.DType // dtype of the weights in the file; empty means Compute
 }
 
-// Size is that of a reference image, in pixels.
+// Size is the size of a reference image, in pixels.
 type Size struct{ Width, Height int }
 
-// UnknownModelError is a name that no table is known for.
+// UnknownModelError reports a name that is not a published model.
 type UnknownModelError struct {
 	Name, Nearest string
 	Known         []string
@@ -72,7 +70,7 @@ func (e *UnknownModelError) Error() string {
 	return fmt.Sprintf("no supported model is named %q%s (supported are %s)", e.Name, hint, strings.Join(e.Known, ", "))
 }
 
-// WorkloadError is a workload that a model does not take.
+// WorkloadError reports a workload that a model does not accept.
 type WorkloadError struct {
 	Model, Field, Problem string
 }
@@ -81,8 +79,7 @@ func (e *WorkloadError) Error() string {
 	return fmt.Sprintf("model %s: %s: %s", e.Model, e.Field, e.Problem)
 }
 
-// Lookup finds a model by its name, whatever the case of its letters; the error
-// is an *[UnknownModelError].
+// Lookup finds a model by its name, ignoring case. The error is an *[UnknownModelError].
 func Lookup(name string) (Known, error) {
 	low := strings.ToLower(name)
 	for _, k := range all() {
@@ -94,7 +91,7 @@ func Lookup(name string) (Known, error) {
 	return Known{}, &UnknownModelError{Name: name, Nearest: edits.Nearest(low, names), Known: names}
 }
 
-// Names are the known models' names, those of pictures first.
+// Names returns the names of the known models.
 func Names() []string {
 	var out []string
 	for _, k := range all() {
@@ -103,17 +100,17 @@ func Names() []string {
 	return out
 }
 
-// Params is the number of parameters.
+// Params returns the number of parameters.
 func (k Known) Params() int64 {
 	n := int64(0)
 	for _, shape := range k.model.Build(arch.Options{}).Weights() {
-		elements, _ := shape.Elements() // the graph is the family's own
+		elements, _ := shape.Elements() // the family's own graph cannot overflow
 		n += elements
 	}
 	return n
 }
 
-// all are the models that this build runs, in the order they are listed.
+// all returns the published models of all families.
 func all() (out []Known) {
 	for _, p := range families.Published() {
 		w, more := p.Workload, maps.Clone(p.Workload)

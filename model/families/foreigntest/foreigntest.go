@@ -24,7 +24,7 @@ import (
 //go:embed headers/*.txt
 var files embed.FS
 
-// Titles are what the files are to be called, by their names without ending.
+// Titles maps each header's name to the model name that its error must contain.
 func Titles() map[string]string {
 	return map[string]string{
 		"sdxl": "SDXL", "sd15": "Stable Diffusion 1.x or 2.x", "hidream-i1": "HiDream", "hunyuanvideo-1.5": "HunyuanVideo 1.5",
@@ -32,7 +32,7 @@ func Titles() map[string]string {
 	}
 }
 
-// Header reads one.
+// Header returns the tensors of the named header.
 func Header(name string) (map[string]arch.Tensor, error) {
 	text, err := files.ReadFile(path.Join("headers", name+".txt"))
 	if err != nil {
@@ -62,7 +62,7 @@ func Header(name string) (map[string]arch.Tensor, error) {
 	return out, nil
 }
 
-// names are those that a pattern stands for.
+// names expands a pattern to the names that it matches.
 func names(pattern string) []string {
 	before, rest, ok := strings.Cut(pattern, "{")
 	if !ok {
@@ -84,8 +84,8 @@ func names(pattern string) []string {
 	return out
 }
 
-// Write puts a file for each header into dir: the names are theirs, and every tensor
-// has one element.
+// Write writes a file for each header into dir. It has the header's tensor names and ranks, but every tensor has
+// one element.
 func Write(dir string) error {
 	for name := range Titles() {
 		header, err := Header(name)
