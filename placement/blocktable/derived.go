@@ -15,12 +15,12 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// takes says whether a model has an input of that name.
+// takes reports whether a model has the named input.
 func takes(p arch.Params, input string) bool {
 	return slices.ContainsFunc(p.Build(arch.Options{}).Inputs, func(v graph.Value) bool { return v.Name == input })
 }
 
-// words are a workload in those of a model's dimensions, for one request.
+// words returns the workload as request parameters, with a batch of one.
 func (w Workload) words() map[string]int64 {
 	words := map[string]int64{"width": int64(w.Width), "height": int64(w.Height), "text_tokens": int64(w.Text), "batch": 1}
 	if w.Frames > 1 {
@@ -36,9 +36,8 @@ func (w Workload) words() map[string]int64 {
 	return words
 }
 
-// derived is the block table of a model's graph. Requests in one forward beyond
-// the first add what the second one does, so that a batch may be larger than the
-// graph takes.
+// derived builds the block table from a model's graph. It extrapolates linearly from batches of one and two, so
+// the batch may be larger than the graph allows.
 func (k Known) derived(g *graph.Model, w Workload, s shape) (placement.Model, *graph.Program, error) {
 	compute := tensor.BF16 // F16 has the same sizes.
 	if w.Compute == "f32" {
@@ -100,9 +99,9 @@ func (k Known) derived(g *graph.Model, w Workload, s shape) (placement.Model, *g
 	return m, one, err
 }
 
-// Reduces is how often a tensor-parallel group adds up partial sums of all tokens
-// in a block: wherever a product is added to the stream, in one stretch or several,
-// once for all streams that run side by side.
+// Reduces returns the number of all-reduces over all tokens that a tensor-parallel group needs in a block. There
+// is one for each matrix product that is added to a stream, whole or in parts. Parallel streams share an
+// all-reduce.
 func Reduces(r graph.ProgramRun) int64 {
 	products, sums := map[graph.ValueID]graph.ValueID{}, map[graph.ValueID]bool{}
 	for _, st := range r.Block.Steps {
@@ -123,14 +122,14 @@ func Reduces(r graph.ProgramRun) int64 {
 	}
 	streams := 0
 	for _, t := range r.State {
-		if len(t.Shape) > 2 { // of tokens, not of modulations
+		if len(t.Shape) > 2 { // a stream of tokens, not a modulation
 			streams++
 		}
 	}
 	return int64(max(1, len(sums)/max(1, streams)))
 }
 
-// tokens is the length of a block's state.
+// tokens returns the number of rows in a block's state.
 func tokens(state []graph.Tensor) (n float64) {
 	for _, t := range state {
 		if graph.IsStateCopy(t.Name) {
@@ -152,7 +151,7 @@ func bytesOf(ts []graph.Tensor) (n tensor.Bytes) {
 	return n
 }
 
-// derivation makes costs of a program for one request and of one for two.
+// derivation computes costs from the programs for batches of one and two.
 type derivation struct {
 	workload       Workload
 	batch, element int64
@@ -163,11 +162,11 @@ func (d *derivation) times(b tensor.Bytes) placement.Bytes {
 	return placement.Bytes(int64(b) * d.batch)
 }
 
-// along is a figure for the whole batch, from those of one request and of two.
+// along extrapolates a value from batches of one and two to the whole batch.
 func (d *derivation) along(one, two int64) int64 { return one + (d.batch-1)*(two-one) }
 
-// cost is that of a segment. A block may rest as it is stored; head and tail are
-// counted at the compute dtype, since files keep them so.
+// cost returns the cost of a segment. A block may stay in its stored format. The head and the tail are counted in
+// the compute dtype, because files do not quantise them.
 func (d *derivation) cost(one, two *graph.Segment, block bool) placement.Cost {
 	params, small, modulation := parameters(one)
 	packed := placement.Bytes(params * d.element)
@@ -185,10 +184,10 @@ func (d *derivation) cost(one, two *graph.Segment, block bool) placement.Cost {
 	return c
 }
 
-// parameters are a segment's, how many of them are biases and norms, and how many
-// multiply one row of each request, as modulations do.
+// parameters returns a segment's number of parameters. small counts those of biases, norms and tables. modulation
+// counts those that multiply only one row per request.
 func parameters(s *graph.Segment) (all, small, modulation int64) {
-	counted := make([]bool, len(s.Weights)) // steps may share one
+	counted := make([]bool, len(s.Weights)) // steps may share a weight
 	for _, st := range s.Steps {
 		for i, id := range st.Weights {
 			if counted[id] {

@@ -14,13 +14,13 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// shape is what a graph does not say of a workload.
+// shape has the properties of a workload that are not dimensions of the graph.
 type shape struct {
 	batch   int64
 	element int64 // bytes of the compute dtype
 }
 
-// with fills in the model's own workload.
+// with fills in the model's defaults.
 func (k Known) with(w Workload) Workload {
 	def := func(v *int, own int) {
 		if *v == 0 {
@@ -99,12 +99,11 @@ func (k Known) references(w Workload) error {
 	return nil
 }
 
-// Model is the block table at a workload; its error is a *[WorkloadError].
-// Weights that are stored smaller than they are computed with are staged and
-// expanded in every pass; larger ones are converted when they are loaded. Head
-// and tail are counted at the compute dtype: files keep them so. Scratch is the
-// block's own peak and the stream six times: arriving, leaving, and the
-// position tables.
+// Model returns the block table for a workload. The error is a *[WorkloadError].
+//
+// Weights that are stored smaller than the compute dtype are dequantised into a staging buffer in every forward.
+// Larger ones are converted when they are loaded. The head and the tail are counted in the compute dtype, because
+// files do not quantise them. Scratch is the segment's own peak, the transfer regions and the position tables.
 func (k Known) Model(w Workload) (placement.Model, error) {
 	m, _, err := k.ModelOf(k.Graph(), w)
 	return m, err
@@ -131,6 +130,5 @@ func (k Known) ModelOf(g *graph.Model, w Workload) (placement.Model, *graph.Prog
 	return k.derived(g, w, s)
 }
 
-// Around the blocks: what arrives and leaves, both in two regions, and the
-// position tables in float32.
+// regions is the number of copies of the state around the blocks: two for the input, and two for the output.
 const regions = 4

@@ -13,7 +13,7 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// StoredDTypes are the storage dtypes that tables are made for.
+// StoredDTypes returns the storage dtypes for which block tables can be built.
 func StoredDTypes() []placement.DType {
 	return slices.Concat(
 		[]placement.DType{"bf16", "f16", "f32", "f8_e4m3", "f8_e5m2", "q8_0", "q6_k", "q5_k", "q5_0", "q4_k", "q4_0", "q3_k", "q2_k"},
@@ -21,13 +21,12 @@ func StoredDTypes() []placement.DType {
 	)
 }
 
-// quantised are the dtypes as which ComfyUI's quantised files are read. Their
-// modulations are stored in two bytes.
+// quantised returns the dtypes of ComfyUI's quantised files. These files store their modulations in two bytes.
 func quantised() []placement.DType {
 	return []placement.DType{"i8_h256", "i8_b64", "i6s_h256", "i4s_h256", "i4_h256", "f8_mx32", "f4_nv64"}
 }
 
-// published are the names by which quantised files go.
+// published maps the common names of quantised formats to their dtypes.
 func published() map[string]placement.DType {
 	return map[string]placement.DType{
 		"fp8": "f8_e4m3", "fp8_scaled": "f8_e4m3", "fp8mixed": "f8_e4m3", "fp8_e4m3fn": "f8_e4m3", "fp8_e5m2": "f8_e5m2", "int8": "i8_b64", "int8_convrot": "i8_h256",
@@ -35,11 +34,11 @@ func published() map[string]placement.DType {
 	}
 }
 
-// StoredNames are the names that ParseStored reads, sorted.
+// StoredNames returns the sorted names that ParseStored accepts.
 func StoredNames() []string {
 	names := slices.Collect(maps.Keys(published()))
 	for _, d := range StoredDTypes() {
-		if !slices.Contains(quantised(), d) { // which have names that people know
+		if !slices.Contains(quantised(), d) { // these are listed under their common names
 			names = append(names, string(d))
 		}
 	}
@@ -47,7 +46,7 @@ func StoredNames() []string {
 	return names
 }
 
-// ParseStored is the storage dtype of a name, in any case of its letters.
+// ParseStored returns the storage dtype with this name, ignoring case.
 func ParseStored(name string) (placement.DType, bool) {
 	low := strings.ToLower(name)
 	if d, ok := published()[low]; ok {
@@ -59,9 +58,9 @@ func ParseStored(name string) (placement.DType, bool) {
 // dottedVersion matches a name that begins with a two-digit version, such as wan22 or "wan 2.2".
 var dottedVersion = regexp.MustCompile(`^([a-z]+)[-_ ]?(\d)\.?(\d)\b`)
 
-// Family are the models whose names begin with a name that is no model's, such as wan2.2,
-// flux or ltx, in the order they are listed. No number is cut, nor a word before its
-// third letter.
+// Family returns the models whose names begin with a prefix such as wan2.2, flux or ltx. It returns nil if the
+// prefix names a model by itself. The prefix must not end inside a number, or inside a word before its third
+// letter.
 func Family(name string) (out []Known) {
 	low := strings.Trim(strings.ReplaceAll(strings.ToLower(name), "flux.", "flux"), "-._ ")
 	if _, _, err := LookupVariant(name); err == nil || low == "" {
@@ -82,9 +81,9 @@ func Family(name string) (out []Known) {
 	return out
 }
 
-// stored are the bytes of parameters in a file, of which some are small and
-// kept at a higher precision: two bytes beside float8, four beside GGUF types.
-// Beside ComfyUI's quantised types modulations have two bytes as well.
+// stored returns the size of params parameters in a file, or false for an unknown dtype. The small ones keep a
+// higher precision: two bytes with float8, and four with GGUF types. With ComfyUI's quantised types, both they and
+// the modulations have two bytes.
 func stored(t placement.DType, params, small, modulation int64) (placement.Bytes, bool) {
 	switch t {
 	case "bf16", "f16":

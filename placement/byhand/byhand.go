@@ -20,9 +20,11 @@ import (
 
 const cpu = "cpu"
 
-// Read assigns the blocks of a problem's model by an allocation string, in the mode "" (distorch's own) or "distorch2".
-// Errors: *allocation.SyntaxError about the string; *allocation.FitError, with numbers and the nearest string that fits;
-// others name the node that is missing or cannot do what is asked.
+// Read assigns the blocks of a problem's model by an allocation string, and also returns warnings. mode is "" for
+// distorch's own rules, or "distorch2".
+//
+// An invalid string gives an *allocation.SyntaxError. One that does not fit gives an *allocation.FitError, with
+// the nearest string that does. Other errors name a node that is missing or cannot do as the string asks.
 func Read(text, mode string, p *placement.Problem) (*placement.Allocation, []string, error) {
 	m := allocation.Default
 	switch mode {
@@ -46,7 +48,7 @@ func Read(text, mode string, p *placement.Problem) (*placement.Allocation, []str
 	if err != nil {
 		return nil, nil, err
 	}
-	if len(named) > 1 { // what other nodes give is known with the node that computes
+	if len(named) > 1 { // the memory that other nodes lend depends on which node computes
 		if r, err = allocation.Assign(e, devices(p, named, bare, r.Compute.Node()), blocks); err != nil {
 			return nil, nil, err
 		}
@@ -55,7 +57,7 @@ func Read(text, mode string, p *placement.Problem) (*placement.Allocation, []str
 	return a, r.Warnings, err
 }
 
-// assignment is a layout for placement.
+// assignment converts a layout to a constraint for the solver.
 func assignment(l allocation.Layout, p *placement.Problem) (*placement.Allocation, error) {
 	a := &placement.Allocation{Node: l.Compute.Node(), Compute: l.Compute.Local()}
 	if a.Node == "" {
@@ -75,11 +77,12 @@ func assignment(l allocation.Layout, p *placement.Problem) (*placement.Allocatio
 	return a, nil
 }
 
-// ErrNoGPU is the error of virtual VRAM in a cluster without a device to take blocks off.
+// ErrNoGPU is returned for virtual VRAM in a cluster without a usable GPU.
 var ErrNoGPU = errors.New("virtual VRAM takes blocks off a GPU, and no usable node has one; leave it out, or name the compute device in an allocation string")
 
-// Virtual lists the assignments that keep all but so many bytes of the model's blocks on a GPU and the rest in its node's
-// RAM: one for each GPU that computes in the model's dtype and could hold them, in the order of the nodes. The error says why there is none.
+// Virtual returns the allocations that offload off bytes of the model's blocks from a GPU to its node's RAM. There
+// is one for each GPU that has the model's compute dtype and enough memory, in the order of the nodes. It returns
+// an error if there is none.
 func Virtual(off placement.Bytes, p *placement.Problem) ([]*placement.Allocation, error) {
 	var out []*placement.Allocation
 	first := ErrNoGPU
@@ -113,7 +116,7 @@ func Virtual(off placement.Bytes, p *placement.Problem) ([]*placement.Allocation
 	return out, nil
 }
 
-// namedNodes are the nodes that an allocation string names; a lone one need not be.
+// namedNodes returns the nodes that an allocation string names. The only node of a cluster needs no name.
 func namedNodes(text string, nodes []placement.Node) ([]placement.Node, error) {
 	if len(nodes) == 1 {
 		return nodes, nil
@@ -135,8 +138,9 @@ func namedNodes(text string, nodes []placement.Node) ([]placement.Node, error) {
 	return out, nil
 }
 
-// devices lists those of nodes as allocation strings name them: bare by their own names alone. Of
-// nodes other than the one that computes, the cpu is the memory that they lend; "" where that is not known yet.
+// devices lists the nodes' devices under their names in allocation strings, without the node's prefix if bare is
+// set. computes is the node that computes, or "" if that is not known yet. The cpu of any other node offers only
+// the RAM that it lends.
 func devices(p *placement.Problem, nodes []placement.Node, bare bool, computes string) []allocation.Device {
 	var out []allocation.Device
 	for _, n := range nodes {
@@ -173,7 +177,7 @@ func devices(p *placement.Problem, nodes []placement.Node, bare bool, computes s
 	return out
 }
 
-// modelBlocks are a block table's blocks, head to tail; head and tail stay on the compute device.
+// modelBlocks returns a block table's blocks in order. The head and the tail stay on the compute device.
 func modelBlocks(m placement.Model) allocation.Blocks {
 	b := allocation.Blocks{Fixed: allocation.Bytes(m.Head.Weights + m.Tail.Weights)}
 	for _, r := range m.Runs {

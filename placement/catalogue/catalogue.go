@@ -20,48 +20,47 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// Spread is the relative uncertainty of rates made of published figures.
+// Spread is the relative uncertainty of rates that are derived from published specifications.
 const Spread = 0.25
 
-// Fractions of published figures that hold for all devices.
+// The fractions of published rates that all devices reach.
 const (
-	// PCIe: 27.2 GB/s were measured on 4.0 x16 (31.5 GB/s) and 6.8 on 3.0 x8
-	// (7.88 GB/s) by the author of ComfyUI-MultiGPU, 0.86 of the line rate.
+	// PCIe is for copies from the host. The author of ComfyUI-MultiGPU measured 27.2 GB/s on 4.0 x16 (31.5 GB/s)
+	// and 6.8 GB/s on 3.0 x8 (7.88 GB/s), which is 0.86 of the line rate.
 	PCIe = 0.85
-	// PeerPCIe: between two devices of one host without a fabric of their own,
-	// through the root complex. The same author measured 4.4 GB/s of 7.88 and 2.1
-	// of 3.94, 0.55.
+	// PeerPCIe is for copies between two devices of one host through the root complex. The same author measured
+	// 4.4 of 7.88 GB/s and 2.1 of 3.94 GB/s, which is 0.55.
 	PeerPCIe = 0.55
-	// Fabric: NVLink and the like; the same author measured 50.8 of 56.25 GB/s.
+	// Fabric is for NVLink and similar links. The same author measured 50.8 of 56.25 GB/s.
 	Fabric = 0.90
-	// GPUMemory and CPUMemory: what a kernel that only copies reaches.
+	// GPUMemory and CPUMemory are for a kernel that only copies memory.
 	GPUMemory = 0.85
 	CPUMemory = 0.80
 	// expansionTraffic is the memory traffic of a CPU's dequantisation per output byte. It takes one pass.
 	expansionTraffic = 1.5
 )
 
-// Tier is a kind of devices that reach like fractions of their peaks.
+// Tier is a class of devices that reach similar fractions of their peak rates.
 type Tier string
 
 // The tiers.
 const (
 	Desktop    Tier = "desktop"    // GeForce
-	Full       Tier = "full"       // workstation and server cards
-	Limited    Tier = "limited"    // server cards of 75 W
+	Full       Tier = "full"       // workstation and server GPUs
+	Limited    Tier = "limited"    // server GPUs that are limited to 75 W
 	OtherGPU   Tier = "other-gpu"  // AMD, Intel
 	Processor  Tier = "processor"  // CPUs
 	Integrated Tier = "integrated" // a GPU that shares the host's memory
 )
 
-// Fraction is what a tier reaches of its peak.
+// Fraction has the fractions of its peak rate that a tier reaches.
 type Fraction struct {
 	Tier              Tier
 	Linear, Attention float64
 	Reason            string
 }
 
-// Fractions are those of all tiers.
+// Fractions returns the fractions of all tiers.
 func Fractions() []Fraction {
 	return []Fraction{
 		{Desktop, 1.00, 0.90, "tensor cores run at half rate when they accumulate in float32, so memory keeps up with them, and the GPUs exceed their rated clock; f32 has the fractions of the next tier"},
@@ -79,32 +78,31 @@ type Peak struct {
 	FLOPs float64         `json:"flops_per_second"`
 }
 
-// Entry is a device with its published figures.
+// Entry is a device with its published specifications.
 type Entry struct {
 	Name    string               `json:"name"`
 	Aliases []string             `json:"aliases,omitempty"`
-	Title   string               `json:"title"` // what the maker calls it
+	Title   string               `json:"title"` // the vendor's name for it
 	Kind    placement.DeviceKind `json:"kind"`
 	Tier    Tier                 `json:"tier"`
-	Memory  placement.Bytes      `json:"memory_bytes"` // 0 for a processor, which has the host's
+	Memory  placement.Bytes      `json:"memory_bytes"` // 0 for a CPU, which uses the host's memory
 	Memrate float64              `json:"memory_bytes_per_second"`
 	Peaks   []Peak               `json:"peaks"`
 	PCIe    Slot                 `json:"pcie"`
-	Fabric  float64              `json:"fabric_bytes_per_second,omitempty"` // of one device to another, one direction; 0 without
+	Fabric  float64              `json:"fabric_bytes_per_second,omitempty"` // from one device to another, in one direction; 0 if it has no fabric
 	Source  string               `json:"source"`
 	Note    string               `json:"note,omitempty"`
 	// Architecture, such as "ampere", decides which kernels a GPU has. If it is empty, there are no fused kernels.
 	Architecture string `json:"architecture,omitempty"`
 }
 
-// Slot is a PCI Express connection; zero where there is none.
+// Slot is a PCI Express connection. The zero value means none.
 type Slot struct {
 	Generation int `json:"generation,omitempty"`
 	Lanes      int `json:"lanes,omitempty"`
 }
 
-// BytesPerSecond is the line rate in one direction: 8, 16 and 32 GT/s a lane
-// with 128 of 130 bits of payload.
+// BytesPerSecond returns the line rate in one direction. A lane has 8, 16 or 32 GT/s, with 128b/130b encoding.
 func (s Slot) BytesPerSecond() float64 {
 	if s.Generation < 3 {
 		return 0
@@ -112,7 +110,7 @@ func (s Slot) BytesPerSecond() float64 {
 	return float64(int64(1)<<(s.Generation-3)) * 8e9 * 128 / 130 / 8 * float64(s.Lanes)
 }
 
-// String is "4.0 x16".
+// String returns a text such as "4.0 x16".
 func (s Slot) String() string {
 	if s.Generation == 0 {
 		return ""
@@ -120,7 +118,7 @@ func (s Slot) String() string {
 	return fmt.Sprintf("%d.0 x%d", s.Generation, s.Lanes)
 }
 
-// UnknownDeviceError is a name that is not in the catalogue.
+// UnknownDeviceError reports a name that is not in the catalogue.
 type UnknownDeviceError struct {
 	Name, Nearest string
 }
@@ -137,8 +135,8 @@ func fold(name string) string {
 	return strings.NewReplacer(" ", "", "-", "", "_", "").Replace(strings.ToLower(name))
 }
 
-// short is a folded name without its maker and series: "3090" of all of "NVIDIA
-// GeForce RTX 3090", "GeForce RTX 3090" and "rtx3090".
+// short removes the vendor and series from a folded name. It returns "3090" for "NVIDIA GeForce RTX 3090",
+// "GeForce RTX 3090" and "rtx3090".
 func short(folded string) string {
 	for _, word := range []string{"nvidia", "amd", "intel", "apple", "geforce", "radeon", "instinct", "rtx", "gtx", "rx"} {
 		folded = strings.TrimPrefix(folded, word)
@@ -149,9 +147,8 @@ func short(folded string) string {
 // shortSuper matches the end of a folded name that abbreviates SUPER, as rtx4070s and 4070tis do.
 var shortSuper = regexp.MustCompile(`(\d{4}(?:ti)?)s$`)
 
-// Lookup finds a device by name or alias, or by what its maker and nvidia-smi call
-// it, whatever the case, spaces and hyphens; the error is an
-// *[UnknownDeviceError].
+// Lookup finds a device by its name, an alias, or the name that its vendor and nvidia-smi use. It ignores case,
+// spaces and hyphens. The error is an *[UnknownDeviceError].
 func Lookup(name string) (Entry, error) {
 	want := shortSuper.ReplaceAllString(fold(name), "${1}super")
 	for _, e := range Entries() {
@@ -185,8 +182,8 @@ func (t Tier) fraction() Fraction {
 	return Fraction{}
 }
 
-// Device is the device with planning rates made of its published figures. Its
-// memory is all that it has; the reserve is the caller's.
+// Device returns the device with planning rates that are derived from its specifications. All of its memory is
+// allocatable, so the caller must set the reserve.
 func (e Entry) Device(id string) placement.Device { return e.DeviceWith(id, e.generation().attention) }
 
 // DeviceWith is [Entry.Device] for a GPU that uses this back end for the reference attention.

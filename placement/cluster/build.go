@@ -15,7 +15,7 @@ import (
 	"github.com/distorch/distorch/placement/catalogue"
 )
 
-// Defaults of a file; docs/reference/cluster-file.md names them too.
+// The defaults of a cluster file, which docs/reference/cluster-file.md also lists.
 const (
 	defaultLatency     = 100e-6
 	defaultPeerLatency = 20e-6
@@ -72,7 +72,7 @@ func (m *mapping) flag(key string, fallback bool) bool {
 	return fallback
 }
 
-// spotOf is where a key's value stands, or else the mapping.
+// spotOf returns the position of a key's value, or that of the mapping if the key is missing.
 func (m *mapping) spotOf(key string) spot {
 	if v := m.has[key]; v != nil {
 		return v.at
@@ -80,13 +80,13 @@ func (m *mapping) spotOf(key string) spot {
 	return m.at
 }
 
-// builder makes nodes of what was read.
+// builder builds a Cluster from the parsed mappings.
 type builder struct {
 	*reader
 	out   Cluster
-	lines map[string]int               // of names and ids
+	lines map[string]int               // line of each name and id
 	index map[string]int               // into out.Nodes
-	group map[placement.NodeID][2]item // by kind: the group that a node is in
+	group map[placement.NodeID][2]item // each node's rack and island
 }
 
 func (r *reader) cluster(top *mapping) Cluster {
@@ -122,10 +122,10 @@ func (r *reader) cluster(top *mapping) Cluster {
 	return b.out.sorted()
 }
 
-// rangePattern is lab-{01..16}.
+// rangePattern matches a range of names such as lab-{01..16}.
 var rangePattern = regexp.MustCompile(`^([^{}]*)\{([0-9]{1,6})\.\.([0-9]{1,6})\}([^{}]*)$`)
 
-// expand are the names that a name or range stands for.
+// expand returns the names in a range, or the name itself.
 func (r *reader) expand(name string, at spot) []string {
 	if !strings.ContainsAny(name, "{}") {
 		return []string{name}
@@ -148,7 +148,7 @@ func (r *reader) expand(name string, at spot) []string {
 	return out
 }
 
-// nodes adds those that one entry stands for.
+// nodes adds the nodes of one entry.
 func (b *builder) nodes(m *mapping) {
 	n := b.node(m)
 	name := m.has["name"]
@@ -224,7 +224,7 @@ func (b *builder) node(m *mapping) placement.Node {
 	}
 	has := n.RAM
 	for i := range n.Devices {
-		if ram == 0 && n.Devices[i].Kind == placement.KindCPU { // all of the RAM is its memory
+		if ram == 0 && n.Devices[i].Kind == placement.KindCPU { // without the key ram, the CPU's memory is the node's RAM
 			has = max(has, n.Devices[i].Allocatable)
 		}
 	}
@@ -234,10 +234,10 @@ func (b *builder) node(m *mapping) placement.Node {
 	return n
 }
 
-// memory is what a host has, and what of it is kept.
+// memory is a host's RAM and its reserve.
 type memory struct{ ram, reserve placement.Bytes }
 
-// devices adds those that one entry stands for to its node.
+// devices adds the devices of one entry to its node.
 func (b *builder) devices(n *placement.Node, m *mapping, host memory, used map[string]int) {
 	d, ok := b.device(m, host)
 	if !ok {
@@ -259,7 +259,7 @@ func (b *builder) devices(n *placement.Node, m *mapping, host memory, used map[s
 	}
 }
 
-// freeID is cpu or cuda:0, or the next that is not taken.
+// freeID returns the first unused id, starting at cpu or cuda:0.
 func freeID(kind placement.DeviceKind, taken []placement.Device) string {
 	for i := 0; ; i++ {
 		id := fmt.Sprintf("cuda:%d", i)
@@ -404,7 +404,7 @@ func (b *builder) rates(v *value) []placement.Rate {
 	return out
 }
 
-// find is the node that a name or id stands for.
+// find returns the id of the node with this name or id.
 func (b *builder) find(what, ref string, at spot) (placement.NodeID, bool) {
 	if i, ok := b.index[ref]; ok {
 		return b.out.Nodes[i].ID, true
@@ -508,7 +508,7 @@ func (b *builder) groupOf(m *mapping, seen map[string]int) {
 	b.out.Groups = append(b.out.Groups, g)
 }
 
-// valid is what placement itself says of a cluster.
+// valid checks a cluster by the solver's own rules.
 func (c Cluster) valid() error {
 	for _, n := range c.Nodes {
 		if n.Rejected.Kind != "" {

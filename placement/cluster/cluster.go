@@ -26,14 +26,14 @@ const (
 	maxOnNode = 64 // devices
 	maxLinks  = maxNodes * 64
 	maxGroups = maxNodes
-	maxPoints = 64     // of one curve
+	maxPoints = 64     // per curve
 	maxText   = 253    // bytes of a name
-	maxVisits = 400000 // YAML values looked at, those behind aliases each time
+	maxVisits = 400000 // YAML values visited, counting each use of an alias
 	maxShown  = 20     // problems in one error
-	maxKept   = 10000  // problems, to sort them
+	maxKept   = 10000  // problems that are collected and sorted
 )
 
-// Cluster is what a plan is made for. The live inventory is one too.
+// Cluster is the hardware to plan for, from a file or from a running cluster's inventory.
 type Cluster struct {
 	Nodes  []placement.Node
 	Links  []placement.PeerLink
@@ -52,10 +52,10 @@ func (c Cluster) WithClient() (_ Cluster, isAssumed bool) {
 	return c, true
 }
 
-// Problem is one thing wrong with a file and the way out.
+// Problem is one fault of a file, with its fix.
 type Problem struct {
 	File         string
-	Line, Column int // from 1; Line 0 when it is the file as a whole
+	Line, Column int // from 1; Line is 0 if the fault concerns the whole file
 	Text         string
 }
 
@@ -66,7 +66,7 @@ func (p Problem) String() string {
 	return fmt.Sprintf("%s:%d:%d: %s", p.File, p.Line, p.Column, p.Text)
 }
 
-// Error is all that is wrong with a file, from top to bottom.
+// Error lists all faults of a file, in the order of their positions.
 type Error struct {
 	Problems []Problem
 	More     int // problems that are not listed
@@ -83,9 +83,8 @@ func (e *Error) Error() string {
 	return strings.Join(lines, "\n")
 }
 
-// Parse reads a cluster file. name stands before each problem; the error is an
-// *[Error]. Nodes come sorted by id, links by their ends, groups by kind and
-// name, rates by dtype and tokens.
+// Parse reads a cluster file. The error is an *[Error], whose problems are prefixed with name. Nodes are sorted by
+// id, links by their ends, groups by kind and name, and rates by dtype and tokens.
 func Parse(name string, data []byte) (Cluster, error) {
 	r := &reader{file: name}
 	root := r.load(data)
@@ -101,8 +100,7 @@ func Parse(name string, data []byte) (Cluster, error) {
 	return c, nil
 }
 
-// sorted is a copy in the order that Parse gives and with nothing left out that
-// Parse fills in.
+// sorted returns a copy with Parse's order and defaults.
 func (c Cluster) sorted() Cluster {
 	out := Cluster{Nodes: slices.Clone(c.Nodes), Links: slices.Clone(c.Links), Groups: slices.Clone(c.Groups)}
 	source := func(s *placement.Source) {

@@ -12,42 +12,42 @@ import (
 	"github.com/distorch/distorch/placement/catalogue"
 )
 
-// kind is what a field holds.
+// kind is the type of a field's value.
 type kind uint8
 
 const (
-	text     kind = iota
-	size          // bytes
-	rate          // bytes/s
-	compute       // FLOP/s, not 0
-	seconds       //
-	number        // without a unit
-	flag          //
-	word          // one of field.words
-	names         // a list of nodes, ranges included
-	pair          // two nodes
-	object        // of field.of
-	objects       // a list of them
-	curves        // by dtype: an object or a list of them
-	positive      // a rate that may not be 0
+	text    kind = iota
+	size         // bytes
+	rate         // bytes/s
+	compute      // FLOP/s, not 0
+	seconds
+	number // without a unit
+	flag
+	word     // one of field.words
+	names    // a list of nodes, ranges included
+	pair     // two nodes
+	object   // a mapping that field.of describes
+	objects  // a list of such mappings
+	curves   // by dtype: an object or a list of them
+	positive // a rate that may not be 0
 )
 
-// field is a key of a file: for the reader, the schema and the reference.
+// field describes a key of a file, for the reader, the schema and the reference page.
 type field struct {
 	key      string
 	kind     kind
 	about    string
-	fallback string // what it is when left out; "" when that needs no word
+	fallback string // description of the default; empty if it needs none
 	required bool
-	words    []string // of a word; of a rate: names that stand for one
+	words    []string // the allowed words, or the names that stand for a rate
 	of       *table
-	low      float64 // of a number
+	low      float64 // range of a number
 	high     float64
 	whole    bool
-	most     int // of a list
+	most     int // maximum length of a list
 }
 
-// word is the one of f.words that text is, in any case; "" if none.
+// word returns the element of f.words that equals text, ignoring case, or "".
 func (f *field) word(text string) string {
 	for _, w := range f.words {
 		if strings.EqualFold(w, text) {
@@ -57,17 +57,17 @@ func (f *field) word(text string) string {
 	return ""
 }
 
-// yesNo are the ways to write a flag; YAML itself had all of them once.
+// yesNo returns the spellings of a flag, all of which YAML 1.1 allowed.
 func yesNo() *field {
 	return &field{words: []string{"true", "yes", "on", "false", "no", "off"}}
 }
 
-// table is a kind of mapping.
+// table describes a kind of mapping.
 type table struct {
-	name   string // of the schema's definition
+	name   string // name of its definition in the schema
 	about  string
 	fields []field
-	either [][]string  // sets of keys, of which at least one must be there
+	either [][]string  // sets of keys, of which at least one must be complete
 	not    [][2]string // keys that exclude each other
 }
 
@@ -88,9 +88,9 @@ func (t *table) field(key string) *field {
 	return nil
 }
 
-// named are network cards that people know by name: payload in bytes/s and
-// latency. Wi-Fi: the link rate of a client with two antennas at 80 MHz (160 MHz
-// from wifi6e), of which a bit more than half is payload in the same room.
+// named is a network or disk that files may give by name, with its payload rate in bytes/s and its latency. Wi-Fi
+// rates are for a client with two antennas at 80 MHz, or 160 MHz from wifi6e on. Close to the access point, a
+// little over half of the link rate is payload.
 type named struct {
 	name           string
 	bytesPerSecond float64
@@ -123,7 +123,7 @@ func words(of []named) []string {
 	return out
 }
 
-// DTypes are the compute dtypes that a device may have rates for.
+// DTypes returns the compute dtypes for which a device may have rates.
 func DTypes() []string { return []string{"bf16", "f16", "f32", "f8_e4m3", "f8_e5m2", "i8"} }
 
 func sources() []string {

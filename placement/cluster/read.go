@@ -21,7 +21,7 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// spot is a place in the file.
+// spot is a position in the file.
 type spot struct{ line, column int }
 
 // mapping is a YAML mapping that was read by a table.
@@ -31,12 +31,12 @@ type mapping struct {
 	has  map[string]*value
 }
 
-// value is what a key holds, by the kind of its field.
+// value is the parsed value of a key. The kind of its field decides which parts are set.
 type value struct {
 	at     spot
 	number float64 // of sizes, rates, seconds and numbers
 	text   string  // as it was written
-	bits   bool    // a rate that counts bits on the line, or a name
+	bits   bool    // a line rate in bits/s, or a named rate
 	named  *named
 	list   []item     // names
 	empty  bool       // an empty list
@@ -54,7 +54,7 @@ type curve struct {
 	points []*mapping
 }
 
-// reader collects all problems of a file instead of ending at the first.
+// reader collects all problems of a file instead of stopping at the first.
 type reader struct {
 	file     string
 	problems []Problem
@@ -71,8 +71,8 @@ func (r *reader) bad(at spot, format string, args ...any) {
 	r.problems = append(r.problems, Problem{r.file, at.line, at.column, fmt.Sprintf(format, args...)})
 }
 
-// near is the candidate that was probably meant; it is not looked for where it
-// would not be shown.
+// near returns the candidate that was probably meant. It skips the search once there are too many problems to
+// show.
 func (r *reader) near(word string, candidates []string) string {
 	if len(r.problems) >= 10*maxShown {
 		return ""
@@ -80,7 +80,7 @@ func (r *reader) near(word string, candidates []string) string {
 	return edits.Nearest(word, candidates)
 }
 
-// quantity is the figure that a field holds.
+// quantity returns the units and limits of a field.
 func (r *reader) quantity(f *field) quantity {
 	if r.figures == nil {
 		r.figures = map[kind]quantity{size: sizes(), rate: rates(), positive: rates(), compute: flops(), seconds: times()}
@@ -88,8 +88,7 @@ func (r *reader) quantity(f *field) quantity {
 	return r.figures[f.kind]
 }
 
-// failed is the error of all problems in the file's order, one for each text
-// and place.
+// failed returns an error with all problems in file order and without duplicates, or nil.
 func (r *reader) failed() error {
 	if len(r.problems) == 0 {
 		return nil
@@ -102,10 +101,10 @@ func (r *reader) failed() error {
 	return &Error{Problems: slices.Clip(shown), More: len(all) - len(shown) + r.more}
 }
 
-// yamlPlace finds where the YAML library saw an error, and its text.
+// yamlPlace matches the position and text of an error of the YAML library.
 var yamlPlace = regexp.MustCompile(`^.* at L(\d+)\.C(\d+)(?:-\S+)?: (.*)$`)
 
-// load is the root of the file's only document, nil when there is none.
+// load returns the root of the file's only document, or nil if there is none.
 func (r *reader) load(data []byte) *yaml.Node {
 	if len(data) > MaxFile {
 		r.bad(spot{}, "%d bytes: a cluster file has at most %d; ranges (lab-{01..64}) and count save lines", len(data), MaxFile)
@@ -116,7 +115,7 @@ func (r *reader) load(data []byte) *yaml.Node {
 		r.bad(spot{wrong.Line, wrong.Column}, "%s", wrong.Problem)
 		return nil
 	}
-	text = toNFC(text) // a name typed on macOS is the same elsewhere
+	text = toNFC(text) // macOS writes decomposed accents
 	loader, err := yaml.NewLoader(strings.NewReader(text), yaml.WithUniqueKeys(false))
 	if err != nil {
 		r.bad(spot{}, "%v", err)
@@ -142,7 +141,7 @@ func (r *reader) load(data []byte) *yaml.Node {
 	return doc.Content[0]
 }
 
-// syntax says in one line what the YAML library said.
+// syntax records an error of the YAML library in one line.
 func (r *reader) syntax(err error, file string) {
 	text := strings.Join(strings.Fields(err.Error()), " ")
 	at := spot{1, 1}
@@ -157,8 +156,7 @@ func (r *reader) syntax(err error, file string) {
 	r.bad(at, "this is not YAML: %s", text)
 }
 
-// follow is the node behind an alias. Nodes behind aliases count each time they
-// are met, so that a small file cannot stand for a huge one.
+// follow resolves an alias. Aliased nodes count at every use, so that a small file cannot expand to a huge one.
 func (r *reader) follow(n *yaml.Node) (*yaml.Node, bool) {
 	for depth := 0; ; depth++ {
 		r.visits++
@@ -178,7 +176,7 @@ func (r *reader) follow(n *yaml.Node) (*yaml.Node, bool) {
 
 func place(n *yaml.Node) spot { return spot{max(n.Line, 1), max(n.Column, 1)} }
 
-// is says what a node is, for messages.
+// is describes a YAML node, for messages.
 func is(n *yaml.Node) string {
 	switch n.Kind {
 	case yaml.MappingNode:
@@ -197,7 +195,7 @@ func is(n *yaml.Node) string {
 	return fmt.Sprintf("%.60q", n.Value)
 }
 
-// object reads a mapping by a table; nil when it is none.
+// object reads a mapping by a table. It returns nil if n is not a mapping.
 func (r *reader) object(n *yaml.Node, t *table) *mapping {
 	at := place(n)
 	n, ok := r.follow(n)
@@ -213,7 +211,7 @@ func (r *reader) object(n *yaml.Node, t *table) *mapping {
 		return nil
 	}
 	m := &mapping{at: at, keys: map[string]spot{}, has: map[string]*value{}}
-	guessed := map[string]spot{} // keys that are there but misspelt, so that nobody calls them missing
+	guessed := map[string]spot{} // misspelt keys, which must not also be reported as missing
 	for i := 0; i+1 < len(n.Content); i += 2 {
 		key, v := n.Content[i], n.Content[i+1]
 		if r.visits++; r.visits > maxVisits {
@@ -250,7 +248,7 @@ func (r *reader) object(n *yaml.Node, t *table) *mapping {
 	return m
 }
 
-// unknown returns the key that was probably meant.
+// unknown reports an unknown key, and returns the key that was probably meant.
 func (r *reader) unknown(at spot, key string, t *table) string {
 	if near := r.near(key, t.keys()); near != "" {
 		r.bad(at, "unknown key %.60q; did you mean %s?", key, near)
@@ -264,7 +262,7 @@ func (r *reader) unknown(at spot, key string, t *table) string {
 	return ""
 }
 
-// complete checks which keys are there.
+// complete checks for missing and conflicting keys.
 func (r *reader) complete(m *mapping, t *table) {
 	for _, f := range t.fields {
 		if _, given := m.keys[f.key]; f.required && !given {
@@ -291,7 +289,7 @@ func (r *reader) complete(m *mapping, t *table) {
 	}
 }
 
-// value reads what a key holds; nil after a problem.
+// value reads the value of a key. It returns nil after a problem.
 func (r *reader) value(n *yaml.Node, f *field) *value {
 	at := place(n)
 	n, ok := r.follow(n)
@@ -339,7 +337,7 @@ func (r *reader) value(n *yaml.Node, f *field) *value {
 	return v
 }
 
-// form says how a scalar field is written.
+// form describes how to write a scalar field.
 func (r *reader) form(f *field) string {
 	switch f.kind {
 	case size, rate, positive, compute, seconds:
@@ -430,7 +428,7 @@ func (r *reader) figure(v *value, n *yaml.Node, f *field) bool {
 	return true
 }
 
-// plain is a text that can be shown: also one that YAML takes for a number.
+// plain reports whether a node is a printable string. An integer counts as one too.
 func (r *reader) plain(n *yaml.Node, at spot, f *field) bool {
 	tag := n.ShortTag()
 	if n.Kind != yaml.ScalarNode || tag != "!!str" && tag != "!!int" {
@@ -460,7 +458,7 @@ func unshowable(s string) string {
 	return ""
 }
 
-// elements are those of a list, as many as may be.
+// elements returns the elements of a list, up to the field's limit.
 func (r *reader) elements(n *yaml.Node, at spot, f *field) []*yaml.Node {
 	if n.Kind != yaml.SequenceNode {
 		r.bad(at, "%s is %s; it must be a list", f.key, is(n))

@@ -16,24 +16,24 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// LineShare is how much of a network's line rate carries payload: Ethernet, IP
-// and TCP headers take the rest.
+// LineShare is the fraction of a network's line rate that carries payload. Ethernet, IP and TCP headers take the
+// rest.
 const LineShare = 0.94
 
-// unit is a spelling and its value: 10^decimal * 2^binary, an eighth of it and
-// [LineShare] where it counts bits on the line.
+// unit is a spelling with its value, 10^decimal * 2^binary. If line is set, it counts bits on the wire, so the
+// value is also multiplied by [LineShare]/8.
 type unit struct {
 	text            string
 	decimal, binary int
 	line            bool
 }
 
-// quantity is a kind of figure with a unit.
+// quantity is a kind of value with a unit.
 type quantity struct {
 	what    string // for messages
 	example string
 	units   []unit
-	low     float64 // least value but 0
+	low     float64 // smallest value other than 0
 	high    float64
 	limits  string
 }
@@ -52,7 +52,7 @@ func rates() quantity {
 		}
 		spelt := []string{p + "bps", p + "bit/s", strings.ToLower(p) + "bps", strings.ToLower(p) + "bit/s"}
 		if p == "G" {
-			spelt = append(spelt, "GbE", "gbe", "Gbit", "gbit") // as network cards are called
+			spelt = append(spelt, "GbE", "gbe", "Gbit", "gbit") // as in the names of network adapters
 		}
 		for _, s := range spelt {
 			q.units = appendNew(q.units, unit{s, e, 0, true})
@@ -78,7 +78,7 @@ func times() quantity {
 	return quantity{"a time", "100us", []unit{{"s", 0, 0, false}, {"ms", -3, 0, false}, {"us", -6, 0, false}, {"µs", -6, 0, false}, {"ns", -9, 0, false}}, 0, 60, "0 to 60s"}
 }
 
-// sizeUnits are spelt as people write them; 8G and 8Gi as Kubernetes reads them.
+// sizeUnits returns the common spellings of sizes. 8G and 8Gi mean the same as in Kubernetes.
 func sizeUnits() []unit {
 	units := []unit{{"B", 0, 0, false}, {"KB", 3, 0, false}}
 	for i, p := range []string{"k", "M", "G", "T"} {
@@ -102,16 +102,16 @@ func appendNew(units []unit, u unit) []unit {
 	return append(units, u)
 }
 
-// numberPattern is a number with a decimal point, or a comma that can be no other.
+// numberPattern matches a number with a decimal point, or with a comma that cannot be a thousands separator.
 const numberPattern = `([0-9]+(\.[0-9]+|,[0-9]{1,2}|,[0-9]{4,})?|0,[0-9]{3})([eE][+-]?[0-9]{1,3})?`
 
-// figure is any number with anything as its unit.
+// figure matches any number with any unit.
 var figure = regexp.MustCompile(`^\s*([+-]?)([0-9]+([.,][0-9]+)?([eE][+-]?[0-9]{1,3})?)\s*(\S*)\s*$`)
 
-// plainNumber is a number that was written in quotes.
+// plainNumber matches a number without a sign or an exponent, as it may be written in quotes.
 var plainNumber = regexp.MustCompile(`^[0-9]+(\.[0-9]+)?$`)
 
-// amount reads a figure with its unit; line says that it counted bits.
+// amount parses a number with its unit. line is set if the unit counts bits on the wire.
 func (q quantity) amount(text string) (v float64, line bool, err error) {
 	if len(text) > 100 {
 		return 0, false, fmt.Errorf("%.20q and so on is not %s; write it like %s", text, q.what, q.example)
@@ -162,8 +162,7 @@ func (q quantity) nearest(name string) string {
 	return ""
 }
 
-// value shifts the decimal exponent in the text, so that what was written is
-// rounded once.
+// value applies the unit by shifting the decimal exponent in the text, so that the number is rounded only once.
 func (u unit) value(number string) float64 {
 	mantissa, exponent := number, 0
 	if i := strings.IndexAny(number, "eE"); i >= 0 {
@@ -187,8 +186,8 @@ func ParseSize(text string) (placement.Bytes, error) {
 	return placement.Bytes(math.Round(v)), err
 }
 
-// ParseRate reads "1.2GB/s" as it is and "10gbps", which counts bits on the
-// line, as the payload that fits. The source of the second is published.
+// ParseRate parses a rate to bytes/s. "1.2GB/s" is taken as it is, with the source given. "10gbps" is a line rate
+// and is reduced to its payload, with the source published.
 func ParseRate(text string) (float64, placement.Source, error) {
 	v, line, err := rates().amount(text)
 	if line {

@@ -16,9 +16,8 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// Marshal writes a cluster file that [Parse] reads back as the same cluster, in
-// Parse's order. Every figure is written out; nothing refers to the catalogue.
-// It refuses what Parse would refuse.
+// Marshal writes a cluster file that [Parse] reads back as the same cluster, in Parse's order. It writes every
+// value explicitly, and never refers to the catalogue. It fails for a cluster that Parse would reject.
 func Marshal(c Cluster) ([]byte, error) {
 	c = c.sorted()
 	if err := c.valid(); err != nil {
@@ -67,7 +66,7 @@ func Marshal(c Cluster) ([]byte, error) {
 	if err != nil {
 		return nil, fmt.Errorf("write a cluster file: %w", err)
 	}
-	// The reader decides what a name may be.
+	// Parse the result, because only the reader validates names.
 	if back, err := Parse("the cluster", out); err != nil {
 		return nil, err
 	} else if len(back.Nodes) != len(c.Nodes) {
@@ -97,13 +96,12 @@ func (e *entry) list(key string) *yaml.Node {
 	return n
 }
 
-// put writes a figure or word of the format's own.
+// put writes a number or a keyword, without quotes.
 func (e *entry) put(key, text string) {
 	e.add(key, &yaml.Node{Kind: yaml.ScalarNode, Value: text})
 }
 
-// text writes what came from outside, quoted where YAML would take it for
-// something else.
+// text writes a string from outside, in quotes if YAML would otherwise read it as another type.
 func (e *entry) text(key, text string) { e.add(key, quoted(text)) }
 
 // rates writes the rates that a table has keys for, as one mapping. It writes nothing if there are none.
@@ -189,8 +187,7 @@ func nodeEntry(n placement.Node) *entry {
 	return e
 }
 
-// alike is how many devices from i on differ in nothing but ids, which are those
-// that the reader gives.
+// alike returns the number of devices from i on that differ only in their ids, and have the reader's default ids.
 func alike(all []placement.Device, i int) int {
 	count := 0
 	for i+count < len(all) {

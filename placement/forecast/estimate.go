@@ -8,23 +8,23 @@ import (
 	"slices"
 )
 
-// What is known of measurements before any is seen.
+// The priors on measurements.
 const (
-	usualError  = 0.015 // of one row, relative
-	errorSpread = 1.5   // of its logarithm: from a thousandth to a tenth
-	disturbed   = 0.1   // how often the row at offload 0 is slow beyond that, as on a card that is nearly full
-	disturbance = 0.15  // by how much, relative
-	covered     = 1.645 // standard deviations to each side that hold nine of ten
+	usualError  = 0.015 // typical relative error of one row
+	errorSpread = 1.5   // standard deviation of its logarithm: from about 0.001 to 0.1
+	disturbed   = 0.1   // probability that the row at offload 0 is a slow outlier, as on a nearly full GPU
+	disturbance = 0.15  // relative size of that slowdown
+	covered     = 1.645 // standard deviations to each side that cover 90 %
 )
 
-// Estimate is a line and how sure it is.
+// Estimate is a fitted line with its uncertainty.
 type Estimate struct {
 	Line
 	bb, bs, ss float64 // covariance of BaseSeconds and SecondsPerGB
 	noise      float64 // relative variance of a measurement
 }
 
-// Interval holds nine of ten measurements with offloadGB GB off the device.
+// Interval returns the 90 % prediction interval for a measurement with offloadGB GB offloaded.
 func (e Estimate) Interval(offloadGB float64) (low, high float64) {
 	at := e.At(offloadGB)
 	v := e.bb + 2*e.bs*offloadGB + e.ss*offloadGB*offloadGB + e.noise*at*at
@@ -32,12 +32,11 @@ func (e Estimate) Interval(offloadGB float64) (low, high float64) {
 	return max(0, at-off), at + off
 }
 
-// scatter is how probable relative errors of measurement are, as logarithms.
+// scatter is a discrete distribution of the relative measurement error, with log probabilities.
 type scatter [12]struct{ sigma, log float64 }
 
-// scatterOf learns from the rows at offload 0, which are of one device whatever the
-// link. Equal ones are one measurement, written again; of fewer than three nothing
-// is learned.
+// scatterOf estimates that distribution from the rows at offload 0, which measure the same device for every link.
+// Equal values count as one measurement. With fewer than three, it returns the prior.
 func scatterOf(columns []Column) (s scatter) {
 	var bases []float64
 	for _, c := range columns {
@@ -61,8 +60,7 @@ func scatterOf(columns []Column) (s scatter) {
 	return s
 }
 
-// rows are weighted sums over measurements, each with 1/seconds²: their errors are
-// relative.
+// rows holds weighted sums over measurements. The weights are 1/seconds², because the errors are relative.
 type rows struct {
 	n          int
 	weight     float64
@@ -89,23 +87,21 @@ func sum(samples []Sample) rows {
 	return r
 }
 
-// squares is the weighted sum of what a line of this slope leaves.
+// squares returns the weighted sum of squared residuals for a line with this slope.
 func (r rows) squares(slope float64) float64 {
 	return max(0, r.tt-2*slope*r.xt+slope*slope*r.xx)
 }
 
-// estimate fits a link's line to samples by ascending offload, the first at 0,
-// two at least.
+// estimate fits a link's line to at least two samples, which are sorted by offload and start at 0. errors is the
+// distribution of their relative error.
 //
-// Every sample errs by a share of itself that errors says how probable it is. Where
-// the link's rate is known, its seconds per GB have a log-normal prior, and the line is
-// the mean of all lines, weighted with how probable prior and samples make each. Where
-// it is not, it is the line of least squares that does not fall.
+// If the link's rate is known, its seconds per GB have a log-normal prior, and the result is the posterior mean.
+// Otherwise the result is the least-squares line with a slope of at least 0.
 func estimate(samples []Sample, link known, forwards int, errors scatter) Estimate {
 	if link.gbPerSecond == 0 {
 		e := leastSquares(sum(samples), errors)
 		if len(samples) == fitted && e.SecondsPerGB > 0 {
-			e.Line = Fit(samples[0], samples[1]) // the same, to the last digit
+			e.Line = Fit(samples[0], samples[1]) // the same line, without rounding errors
 		}
 		return e
 	}
@@ -144,24 +140,24 @@ func leastSquares(r rows, errors scatter) Estimate {
 	return out
 }
 
-// moments add up lines by the logarithm of how probable they are.
+// moments accumulates the moments of lines that are weighted by their log probabilities.
 type moments struct {
 	some       bool
-	top        float64 // the largest logarithm, which weighs 1
+	top        float64 // the largest log probability, which has the weight 1
 	weight     float64
 	b, s       float64
 	bb, bs, ss float64
 	noise      float64
 }
 
-// base adds a line that later samples give, its base with the variance v1, after the
-// sample at offload 0 is heard: it is as exact as the others, or disturbed and slow.
+// base adds a line that was fitted to the later samples, whose base has the variance v1. It first conditions the
+// line on the sample at offload 0, which is either as accurate as the others or a slow outlier.
 func (m *moments) base(log, first float64, l Line, v, v1 float64) {
 	v0, off := v*first*first, first-l.BaseSeconds
 	both := v0 + v1
 	agreed := Line{(first*v1 + l.BaseSeconds*v0) / both, l.SecondsPerGB}
 	m.add(log+math.Log(1-disturbed)-off*off/(2*both)-math.Log(both)/2, agreed, v0*v1/both, v)
-	// A normal error and one that only slows: the skew normal distribution.
+	// The sum of a normal error and a one-sided slowdown has the skew normal distribution.
 	slow := disturbance * disturbance * first * first
 	all := both + slow
 	share := math.Erfc(-off*math.Sqrt(slow/(2*both*all))) / 2

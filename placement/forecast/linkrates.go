@@ -11,12 +11,12 @@ import (
 	"github.com/distorch/distorch/placement/catalogue"
 )
 
-// known is what a link's name says of its rate: the middle of what programs reach,
-// and the standard deviation of its logarithm. The zero value knows nothing.
+// known is the prior that a link's name implies: the median rate that programs reach, and the standard deviation
+// of its logarithm. The zero value is an unknown link.
 type known struct{ gbPerSecond, spread float64 }
 
-// copying is how much of a plain copy's rate programs reach that copy a weight when
-// its layer is reached, and how far they are from that.
+// copying is the fraction of a plain copy's rate that programs reach when they copy each weight on demand.
+// copyingSpread is the standard deviation of its logarithm.
 const (
 	copying       = 0.8
 	copyingSpread = 0.3
@@ -27,7 +27,7 @@ var (
 	tunnel = regexp.MustCompile(`usb4|(?:thunderbolt|tb)[345]|oculink|nvlink`)
 )
 
-// knownLink reads "pcie4x16", "PCIe 4.0 x16 (CPU)", "Gen4 x16", "Thunderbolt 4".
+// knownLink parses a link's name, such as "pcie4x16", "PCIe 4.0 x16 (CPU)", "Gen4 x16" or "Thunderbolt 4".
 func knownLink(name string) known {
 	name = strings.NewReplacer(" ", "", "-", "", "_", "", ".", "").Replace(strings.ToLower(name))
 	of := func(generation, lanes int) known {
@@ -45,10 +45,10 @@ func knownLink(name string) known {
 	switch tunnel.FindString(name) {
 	case "":
 		return known{}
-	case "nvlink": // 56 GB/s on an RTX 3090, the last of the GeForces; several hundred on servers
+	case "nvlink": // 56 GB/s on an RTX 3090, the last GeForce with NVLink; several hundred on servers
 		return known{56.25 * catalogue.Fabric * copying, 2 * copyingSpread}
 	case "oculink", "thunderbolt5", "tb5":
 		return of(4, 4)
 	}
-	return of(3, 4) // what USB4 and Thunderbolt carry of PCI Express
+	return of(3, 4) // the PCI Express bandwidth of USB4 and Thunderbolt
 }

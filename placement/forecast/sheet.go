@@ -14,9 +14,9 @@ import (
 	"unicode/utf8"
 )
 
-// cell is a value of a file and where it stands.
+// cell is a value of a file with its position.
 type cell struct {
-	text         string // without space around it
+	text         string // without surrounding spaces
 	line, column int    // from 1; columns count bytes
 }
 
@@ -24,25 +24,25 @@ func (c cell) wrong(format string, args ...any) error {
 	return wrong(c.line, c.column, format, args...)
 }
 
-// sheet is the cells of a file: the header, and the rows that have any value.
+// sheet holds the cells of a file: the header and the non-empty rows.
 type sheet struct {
 	heads []cell
 	rows  [][]cell
-	words []cell // the lines that are no part of the table: comments and titles
-	last  int    // line
+	words []cell // the lines outside the table, such as comments and titles
+	last  int    // number of the last line
 }
 
-// separators are what cells stand between; of those that fit a header equally
-// well, the first counts.
+// separators are the characters that may separate cells. Among those that fit a header equally well, the first
+// wins.
 const separators = ",;\t|"
 
-// readSheet finds the header, which is the first row with a column of offloads,
-// and reads the rows below it. What stands above are titles.
+// readSheet finds the header, which is the first row with an offload column, and reads the rows below it. Lines
+// above the header are titles.
 func readSheet(text string) (*sheet, error) {
 	lines := align(strings.Split(text, "\n"))
 	s := &sheet{last: max(1, len(lines)-1)}
 	if strings.HasPrefix(strings.ToLower(lines[0]), "sep=") {
-		lines[0] = "" // Excel's; the header shows the same
+		lines[0] = "" // Excel's hint is redundant with the header
 	}
 	var comma rune
 	first := cell{line: 1, column: 1}
@@ -59,7 +59,7 @@ func readSheet(text string) (*sheet, error) {
 			s.words = append(s.words, cell{line, i + 1, 1})
 			lines[i] = ""
 		} else if !strings.ContainsFunc(line, func(c rune) bool { return unicode.IsLetter(c) || unicode.IsDigit(c) }) || strings.HasPrefix(line, "```") {
-			lines[i] = "" // separators, a rule of Markdown, the end of its fence
+			lines[i] = "" // only separators, a Markdown rule or a code fence
 		}
 	}
 	switch {
@@ -73,8 +73,8 @@ func readSheet(text string) (*sheet, error) {
 	return s, s.read(r)
 }
 
-// align puts tabs between cells that only spaces keep apart, as in tables of a
-// terminal, and bars for the lines of drawn ones. Everything stays in its column.
+// align inserts tabs between cells that are separated only by spaces, as in a terminal's tables, and replaces
+// box-drawing lines by bars. Every character keeps its column.
 func align(lines []string) []string {
 	for i, l := range lines {
 		if strings.Contains(l, "│") {
@@ -126,29 +126,29 @@ func (s *sheet) read(r *csv.Reader) error {
 			s.words = append(s.words, cells[0])
 			continue
 		}
-		if s.rows = append(s.rows, cells); len(s.rows) > maxRows+1 { // one may be of units
+		if s.rows = append(s.rows, cells); len(s.rows) > maxRows+1 { // one may be a row of units
 			return cells[0].wrong("more than %d rows", maxRows)
 		}
 	}
 }
 
-// note is a row of words in its first cell alone, such as a source below the table.
+// note reports whether a row has only text in its first cell, such as a source below the table.
 func note(cells []cell) bool {
 	first, _ := utf8.DecodeRuneInString(cells[0].text)
 	return unicode.IsLetter(first) && !slices.ContainsFunc(cells[1:], func(c cell) bool { return c.text != "" })
 }
 
-// sheetError is what spreadsheets write where a formula fails.
+// sheetError matches the values that spreadsheets write for a failed formula.
 var sheetError = regexp.MustCompile(`^"?#(DIV/0!|N/A|NAME\?|NULL!|NUM!|REF!|VALUE!)`)
 
-// comment is a line that begins with #, in quotes where a spreadsheet saved it.
+// comment reports whether a line begins with #, possibly in quotes that a spreadsheet added.
 func comment(line string) bool {
 	return strings.HasPrefix(strings.TrimPrefix(strings.TrimSpace(line), `"`), "#") && !sheetError.MatchString(line)
 }
 
-// separator is what stands between the cells of a header; 0 if line is none.
+// separator returns the character that separates a header's cells, or 0 if line is not a header.
 func separator(line string) (comma rune) {
-	most := 1 // a title may say offload, too
+	most := 1 // a title may contain the word offload too
 	for _, c := range separators {
 		parts, found := strings.Split(line, string(c)), false
 		for _, p := range parts {

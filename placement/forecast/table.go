@@ -19,8 +19,7 @@ import (
 	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
-// Bounds of a table. Times and offloads outside them are refused, so that no
-// quotient of two overflows.
+// The limits of a table. Times and offloads are bounded so that no quotient of two overflows.
 const (
 	maxFileBytes   = 1 << 20
 	maxRows        = 1000
@@ -38,24 +37,24 @@ const offloadColumn = "offload_gb"
 
 // Sample is one measurement.
 type Sample struct {
-	OffloadGB float64 // GB (10^9 bytes) of weights kept off the compute device
-	Seconds   float64 // of one iteration
+	OffloadGB float64 // offloaded weights in GB (10^9 bytes)
+	Seconds   float64 // per iteration
 }
 
-// Column is one kind of link.
+// Column has the measurements for one kind of link.
 type Column struct {
 	Name    string
-	Samples []Sample // by ascending offload; the first has none
+	Samples []Sample // sorted by offload, starting at 0
 }
 
-// Table is what one file holds: one model on one compute device.
+// Table is the content of one file: one model on one compute device.
 type Table struct {
 	Name     string
-	Forwards int // forward passes per iteration, at least 1: 2 where CFG is not batched
+	Forwards int // forwards per iteration, at least 1; 2 if CFG is not batched
 	Columns  []Column
 }
 
-// SyntaxError is what is wrong with a file, and where.
+// SyntaxError reports a fault of a file, with its position.
 type SyntaxError struct {
 	Line, Column int // from 1; columns count bytes
 	Problem      string
@@ -67,13 +66,14 @@ func wrong(line, column int, format string, args ...any) error {
 	return &SyntaxError{line, column, fmt.Sprintf(format, args...)}
 }
 
-// Read reads a table: a header with the column offload_gb and a name for each
-// link, then a row per offload, 0 among them, in seconds per iteration. A cell may be
-// empty but for those at offload 0; each link has three values at least. Lines that
-// begin with # are comments; the first that says "N forward passes per iteration" (a
-// number, or one to four as words) sets Forwards, which is 1 otherwise. bench/forecast-validation.md
-// lists what else people's files may have. Errors of content are *SyntaxError.
-// leftOut names the columns that hold no times, such as remarks.
+// Read reads a table. Its header has the column offload_gb and one column per link. It has one row per offload,
+// including 0, with seconds per iteration. Cells may be empty except at offload 0, and each link needs at least
+// three values. bench/forecast-validation.md lists the other accepted forms.
+//
+// Lines that begin with # are comments. The first comment with "N forward passes per iteration" sets Forwards,
+// which defaults to 1. N is a number, or a word from one to four.
+//
+// leftOut names the columns without times, such as remarks. Invalid content gives a *SyntaxError.
 func Read(name string, r io.Reader) (t *Table, leftOut []string, err error) {
 	raw, err := io.ReadAll(io.LimitReader(r, maxFileBytes+1))
 	if err != nil {
@@ -124,17 +124,17 @@ func forwards(lines []cell) (int, error) {
 	return 1, nil
 }
 
-// parser makes a table of cells.
+// parser builds a table from cells.
 type parser struct {
 	*sheet
 	table   *Table
 	offload column
-	links   []column // as the table's
-	commas  bool     // decimal ones
+	links   []column // in the order of the table's columns
+	commas  bool     // the file uses decimal commas
 	leftOut []string
 }
 
-// column is where a column of the table stands in the sheet.
+// column is the position of a table's column in the sheet.
 type column struct {
 	head  cell
 	at    int
@@ -159,7 +159,7 @@ func (p *parser) read() (err error) {
 	return p.samples()
 }
 
-// columns tells the offloads, the links, and what is neither.
+// columns classifies the columns as the offloads, links, or neither.
 func (p *parser) columns() error {
 	if n := len(p.heads) - 1; n > 2*maxColumns {
 		return p.heads[n].wrong("%d links; want 1 to %d", n, maxColumns)
@@ -197,7 +197,7 @@ func (p *parser) columns() error {
 	return nil
 }
 
-// in is the row's cell of a column; an empty one where the row is too short.
+// in returns the row's cell in a column, or an empty cell if the row is too short.
 func in(row []cell, at int) cell {
 	if at < len(row) {
 		return row[at]
@@ -210,8 +210,7 @@ func (p *parser) empty(at int) bool {
 	return !slices.ContainsFunc(p.rows, func(row []cell) bool { return in(row, at).text != "" })
 }
 
-// counts says whether a column numbers the rows, as programs that write tables add
-// one.
+// counts reports whether a column only numbers the rows, as some programs add one.
 func (p *parser) counts(at int) bool {
 	for i, row := range p.rows {
 		n, err := strconv.Atoi(in(row, at).text)
@@ -223,7 +222,7 @@ func (p *parser) counts(at int) bool {
 	return true
 }
 
-// remarks is a column with something in it and no number.
+// remarks reports whether a column has text but no number.
 func (p *parser) remarks(c column) bool {
 	return !p.empty(c.at) && !slices.ContainsFunc(p.rows, func(row []cell) bool {
 		number, _, _ := amount(in(row, c.at).text, c.units)
@@ -347,7 +346,7 @@ func (p *parser) number(c cell, of column, low, high float64, what string) (floa
 	return v, nil
 }
 
-// complete checks that there is enough to fit and to predict.
+// complete checks that there are enough samples to fit and to predict.
 func (p *parser) complete() error {
 	if len(p.rows) < leastSamples {
 		return wrong(p.last, 1, "%d rows; want %d at least: two to fit and one to predict", len(p.rows), leastSamples)

@@ -10,7 +10,7 @@ import (
 	"unicode"
 )
 
-// unit turns a written number into GB or seconds.
+// unit converts a written number to GB or seconds.
 type unit struct {
 	scale   float64
 	inverse bool // it counts iterations per second
@@ -25,7 +25,7 @@ func (u unit) of(v float64) float64 {
 
 var plain = unit{scale: 1}
 
-// sizes and times are the units of offloads and of iterations, in small letters.
+// sizes returns the units of offloads, in lower case. times does so for iterations.
 func sizes() map[string]unit {
 	return map[string]unit{"gb": plain, "mb": {scale: 1e-3}, "gib": {scale: 1.073741824}, "mib": {scale: 1.048576e-3}}
 }
@@ -41,14 +41,13 @@ func times() map[string]unit {
 	return out
 }
 
-// words are the letters of a name in groups, in small letters.
+// words returns the runs of letters in a name, in lower case.
 func words(name string) []string {
 	return strings.FieldsFunc(strings.ToLower(name), func(c rune) bool { return !unicode.IsLetter(c) })
 }
 
-// offloadUnit says whether a column's name is that of the offloads, in any case
-// and spelling ("Offload (GB)", "VRAM offloaded", ComfyUI-MultiGPU's
-// "virtual_vram_gb"), and the unit in it; GB without one.
+// offloadUnit reports whether a name belongs to the offload column, and returns its unit, which defaults to GB. It
+// accepts spellings such as "Offload (GB)", "VRAM offloaded" and ComfyUI-MultiGPU's "virtual_vram_gb".
 func offloadUnit(name string) (u unit, ok bool) {
 	if len(name) > maxNameBytes {
 		return plain, false
@@ -73,9 +72,8 @@ func offloadUnit(name string) (u unit, ok bool) {
 	return u, ok
 }
 
-// foreign says whether a column's name is that of something else than a link: of
-// counts ("steps"), of what else is measured ("VRAM used"), or of a unit that no time
-// has ("peak (GB)").
+// foreign reports whether a column is not a link. It may be a count ("steps"), another measurement ("VRAM used"),
+// or have a unit that is not a time ("peak (GB)").
 func foreign(name string) bool {
 	all := words(name)
 	if len(all) == 0 {
@@ -92,7 +90,7 @@ func foreign(name string) bool {
 
 var bracketed = regexp.MustCompile(`^(.*\S)\s*(?:\(([^()]+)\)|\[([^\[\]]+)\])$`)
 
-// linkUnit takes the unit in brackets off a link's name.
+// linkUnit removes a unit in brackets from a link's name, and returns both.
 func linkUnit(name string) (string, unit) {
 	if m := bracketed.FindStringSubmatch(name); m != nil {
 		if u, known := times()[strings.ToLower(m[2]+m[3])]; known {
@@ -104,10 +102,10 @@ func linkUnit(name string) (string, unit) {
 
 var measured = regexp.MustCompile(`^(.*[\d.,])\s*(\pL[\pL/ ]*)$`)
 
-// scattered is a mean with its deviation: 1.29 ± 0.02 s.
+// scattered matches a mean with its deviation, such as 1.29 ± 0.02 s.
 var scattered = regexp.MustCompile(`^([\d.,]+)\s*(?:±|\+/-)\s*[\d.,]+`)
 
-// amount cuts the unit off a cell; known says that there was one of units.
+// amount splits a cell into its number and unit. known is set if it has one of units.
 func amount(text string, units map[string]unit) (number string, u unit, known bool) {
 	text = scattered.ReplaceAllString(text, "$1")
 	if m := measured.FindStringSubmatch(text); m != nil {
@@ -118,7 +116,7 @@ func amount(text string, units map[string]unit) (number string, u unit, known bo
 	return text, plain, false
 }
 
-// unmeasured is what people write where there is no value.
+// unmeasured reports whether a cell marks a missing value.
 func unmeasured(text string) bool {
 	switch strings.ToLower(text) {
 	case "", "-", "--", "–", "—", "?", "x", "n/a", "n.a.", "na", "#n/a", "nan", "null", "none", "oom", "not measured":

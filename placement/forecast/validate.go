@@ -10,22 +10,22 @@ import (
 	"strings"
 )
 
-// Errors sums up relative errors, predicted/measured - 1, by their size.
+// Errors summarises the magnitudes of relative errors, predicted/measured - 1.
 type Errors struct {
 	Compared int     `json:"compared_rows"`
 	Mean     float64 `json:"mean_error"`  // of the absolute errors
 	Worst    float64 `json:"worst_error"` // the largest of them
 }
 
-// Row is one measurement and what was forecast for it.
+// Row is one measurement with its forecast.
 type Row struct {
 	OffloadGB  float64 `json:"offload_gb"`
 	Measured   float64 `json:"measured_seconds"`
 	Predicted  float64 `json:"predicted_seconds"`
 	Error      float64 `json:"error"`  // Predicted/Measured - 1
-	Fitted     bool    `json:"fitted"` // one of the two that the line is made of
+	Fitted     bool    `json:"fitted"` // one of the two rows to which the line was fitted
 	Overlapped float64 `json:"overlapped_seconds"`
-	Low        float64 `json:"low_seconds"` // nine of ten measurements lie between Low and High
+	Low        float64 `json:"low_seconds"` // Low and High are the 90 % prediction interval
 	High       float64 `json:"high_seconds"`
 }
 
@@ -34,12 +34,12 @@ type ColumnReport struct {
 	Name         string  `json:"name"`
 	BaseSeconds  float64 `json:"base_seconds"`
 	SecondsPerGB float64 `json:"seconds_per_gb"`
-	GBPerSecond  float64 `json:"gb_per_second"` // 0 where offloading costs nothing
+	GBPerSecond  float64 `json:"gb_per_second"` // 0 if offloading costs nothing
 	Rows         []Row   `json:"rows"`
 	Errors               // of the predicted rows
 }
 
-// Line is the column's line.
+// Line returns the column's fitted line.
 func (c ColumnReport) Line() Line { return Line{c.BaseSeconds, c.SecondsPerGB} }
 
 // TableReport is one table's columns.
@@ -50,23 +50,22 @@ type TableReport struct {
 	Errors
 }
 
-// OtherTable is how far off the first table's seconds per GB and forward are on
-// the later tables' columns of the same name, with those tables' own time at
-// offload 0 and forwards per iteration.
+// OtherTable is the error of a baseline that applies the first table's seconds per GB and forward to the later
+// tables' columns of the same name. It uses those tables' own time at offload 0 and forwards per iteration.
 type OtherTable struct {
 	From     string `json:"from"`
-	Errors          // of every row with an offload, as none of them was fitted
-	SameRows Errors `json:"same_rows"` // of those that the columns' own lines predict too
+	Errors          // over every row with an offload, because none of them was fitted
+	SameRows Errors `json:"same_rows"` // over the rows that the columns' own lines predict too
 }
 
-// Baselines are cruder rules on the same measurements.
+// Baselines are the errors of simpler rules on the same measurements.
 type Baselines struct {
 	NoSlowdown Errors      `json:"no_slowdown"`           // every predicted row takes the time of offload 0
 	OtherTable *OtherTable `json:"other_table,omitempty"` // nil unless a later table shares a column's name with the first
 }
 
-// Overlap is the share of the measured time of predicted rows that copies running
-// ahead of compute would save: 1 - overlapped/measured.
+// Overlap is the fraction of the predicted rows' measured time that prefetching would save: 1 -
+// overlapped/measured.
 type Overlap struct {
 	MeanSaving float64 `json:"mean_saving"`
 	BestSaving float64 `json:"best_saving"`
@@ -78,8 +77,8 @@ type Report struct {
 	Errors
 	Baselines Baselines `json:"baselines"`
 	Overlap   Overlap   `json:"overlap"`
-	InTurn    Errors    `json:"in_turn"`         // the same rows, each from all smaller offloads of its link
-	Within    float64   `json:"within_interval"` // share of the same rows that lie in their interval
+	InTurn    Errors    `json:"in_turn"`         // the same rows, each predicted from all smaller offloads of its link
+	Within    float64   `json:"within_interval"` // fraction of the same rows that lie in their interval
 }
 
 // tally adds up relative errors.
@@ -103,13 +102,12 @@ func (t *tally) errors() Errors {
 	return Errors{t.rows, t.sum / float64(t.rows), t.worst}
 }
 
-// fitted is how many rows of a column, by ascending offload, make its line.
+// fitted is the number of a column's smallest offloads to which its line is fitted.
 const fitted = 2
 
-// Validate fits every column on its two smallest offloads, predicts its other rows
-// and compares. Tables and columns keep their order; the first table is the one
-// whose constants the other-table baseline uses. An error names the table and
-// column that break what Read guarantees.
+// Validate fits every column to its two smallest offloads, predicts its other rows, and compares them with the
+// measurements. Tables and columns keep their order. The other-table baseline uses the constants of the first
+// table. An error names the table and column that break a guarantee of Read.
 func Validate(tables ...*Table) (*Report, error) {
 	for _, t := range tables {
 		if err := t.check(); err != nil {
@@ -203,7 +201,7 @@ func otherTable(tables []*Table, r *Report) *OtherTable {
 	return &OtherTable{from.Name, every.errors(), same.errors()}
 }
 
-// check holds a table against what Read guarantees.
+// check returns an error unless a table meets the guarantees of Read.
 func (t *Table) check() error {
 	if t.Forwards < 1 || t.Forwards > maxForwards {
 		return fmt.Errorf("table %q: %d forwards per iteration; want 1 to %d", t.Name, t.Forwards, maxForwards)

@@ -16,12 +16,12 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// RowKind says what a row shows.
+// RowKind is the resource that a row shows.
 type RowKind int
 
 // The kinds of rows.
 const (
-	RowEndpoint RowKind = iota // hops from and to the endpoint; they delay, and do not hold each other up
+	RowEndpoint RowKind = iota // transfers from and to the endpoint, which do not wait for each other
 	RowCompute                 // a stage's device, or group of devices
 	RowCopies                  // the copy engine of that device
 	RowLink                    // between two stages
@@ -32,25 +32,25 @@ type Row struct {
 	Kind     RowKind
 	Name     string
 	Pipeline int
-	Stage    int // index into Plan.Stages; of a link the stage before it
+	Stage    int // index into Plan.Stages; for a link, the stage before it
 }
 
-// SpanKind says what happens in a span.
+// SpanKind is the activity of a span.
 type SpanKind int
 
 // The kinds of spans.
 const (
 	SpanCompute SpanKind = iota
-	SpanWeights          // the device waits for weights, or expands them
+	SpanWeights          // the device waits for weights, or dequantises them
 	SpanCopy
 	SpanHop
 )
 
-// Span is one thing that happens on a row, in seconds from the begin of the step.
+// Span is one activity on a row, in seconds from the start of the step.
 type Span struct {
 	Row        int
 	Kind       SpanKind
-	MicroBatch int // of its pipeline, from 0
+	MicroBatch int // index within its pipeline, from 0
 	Start, End float64
 	Label      string
 }
@@ -62,17 +62,17 @@ type Timeline struct {
 	Rows     []Row
 	Spans    []Span
 	End      float64 // when the last output has reached the endpoint
-	Step     float64 // the plan's forecast; equal to End but for throughput, where it is the time between two outputs
-	Forwards int     // micro-batches of the pipeline with the most
+	Step     float64 // the plan's forecast: End, or for throughput the time between two outputs
+	Forwards int     // the largest number of micro-batches in a pipeline
 
 	Pipelines int
 }
 
-// steadyForwards are shown of a queue, whose steps have no end.
+// steadyForwards is the number of forwards that are shown for an endless queue.
 const steadyForwards = 4
 
-// New simulates a step: a stage or a link between stages takes one micro-batch at a time, in order, as soon as it is
-// free and the activation has arrived. The problem is the one that the plan answers; it gives the endpoint's hops.
+// New simulates a step. Each stage and link processes one micro-batch at a time, in order, as soon as it is free
+// and the activation has arrived. problem must be the plan's own, and provides the endpoint's hops.
 func New(plan *placement.Plan, problem placement.Problem) *Timeline {
 	t := &Timeline{
 		Title:    fmt.Sprintf("%s: %s", plan.Label, placement.PerStep(plan.StepSeconds)),
@@ -98,7 +98,7 @@ func subtitle(plan *placement.Plan) string {
 	return strings.Join(parts, " · ")
 }
 
-// Pipelines are the plan's pipelines; a plan that lists none is one pipeline.
+// Pipelines returns the plan's pipelines. A plan that lists none has one.
 func Pipelines(plan *placement.Plan) []placement.Pipeline {
 	if len(plan.Pipelines) > 0 {
 		return plan.Pipelines
@@ -106,7 +106,7 @@ func Pipelines(plan *placement.Plan) []placement.Pipeline {
 	return []placement.Pipeline{{Stages: len(plan.Stages), Forward: plan.StepSeconds, Bottleneck: plan.Pair.Bottleneck, Where: plan.Pair.Where}}
 }
 
-// forwards is how many micro-batches a pipeline runs in one step.
+// forwards returns the number of micro-batches that a pipeline runs in one step.
 func forwards(pipelines int, r placement.Pipeline, o placement.Objective) int {
 	kind := o.Kind
 	switch {
@@ -146,7 +146,7 @@ func (t *Timeline) pipeline(plan *placement.Plan, problem placement.Problem, ind
 	}
 	endpoint := t.row(RowEndpoint, name, index, r.First)
 	devices, copies, links := make([]int, len(stages)), make([]int, len(stages)), make([]int, len(stages))
-	others := make([]int, len(stages)) // the first row of a stage's members but the first
+	others := make([]int, len(stages)) // the first row of each stage's other members
 	for i, s := range stages {
 		devices[i] = t.row(RowCompute, s.Name+" "+deviceNames(s), index, r.First+i)
 		if s.Stream > 0 {
@@ -157,7 +157,7 @@ func (t *Timeline) pipeline(plan *placement.Plan, problem placement.Problem, ind
 			links[i] = t.row(RowLink, s.Name+" → "+stages[i+1].Name, index, r.First+i)
 		}
 	}
-	free, taken := make([]float64, len(stages)), make([]float64, len(stages)) // until when: stage, link behind it
+	free, taken := make([]float64, len(stages)), make([]float64, len(stages)) // when each stage, and the link after it, becomes free
 	for m := range n {
 		t.span(endpoint, SpanHop, m, 0, input, "in")
 		at := input
@@ -179,7 +179,8 @@ func (t *Timeline) pipeline(plan *placement.Plan, problem placement.Problem, ind
 	}
 }
 
-// members makes a row for each device that shares a stage's blocks with its own, and one for what they exchange.
+// members adds a row for a sequence-parallel stage's exchange, and one for each member except the leader. It
+// returns the first of these rows.
 func (t *Timeline) members(s placement.Stage, pipeline, stage int) (first int) {
 	if len(s.Members) == 0 {
 		return 0
@@ -191,7 +192,7 @@ func (t *Timeline) members(s placement.Stage, pipeline, stage int) (first int) {
 	return first
 }
 
-// shared adds what the members of a stage do with one micro-batch beside its own device.
+// shared adds the spans of a stage's exchange and other members for one micro-batch.
 func (t *Timeline) shared(s placement.Stage, first, forward int, start float64) {
 	end, exchange := start+busy(s), 0.0
 	for i, m := range s.Members {
@@ -205,21 +206,21 @@ func (t *Timeline) shared(s placement.Stage, first, forward int, start float64) 
 	t.span(first, SpanHop, forward, start, math.Min(start+exchange, end), "")
 }
 
-// busy is how long a stage takes for one forward.
+// busy returns a stage's seconds for one forward.
 func busy(s placement.Stage) float64 { return s.Compute + s.Expansion + s.Stall }
 
-// maxPieces is how many turns of copying and computing are drawn where they do not overlap.
+// maxPieces limits the alternations of copying and computing that are drawn when they do not overlap.
 const maxPieces = 8
 
-// stage adds what one stage does with one micro-batch.
+// stage adds the spans of one stage for one micro-batch.
 func (t *Timeline) stage(s placement.Stage, device, copies, m int, start float64) {
 	end := start + busy(s)
-	if s.Stream <= 0 || s.Ring != 1 { // copies run beside compute; what they take longer, the device waits
+	if s.Stream <= 0 || s.Ring != 1 { // copies overlap with compute, and the device waits for the excess
 		if s.Stream > 0 {
 			t.span(copies, SpanCopy, m, start, math.Min(start+s.Stream, end), "")
 		}
 		own, label, expanded := s.Compute, s.Span(), start+s.Compute+s.Expansion
-		if len(s.Members) > 0 { // the rest it waits for the others
+		if len(s.Members) > 0 { // it waits for the other members for the remaining time
 			own, label = math.Min(own, s.Members[0].Compute), label+", "+s.Members[0].Part()
 		}
 		t.span(device, SpanCompute, m, start, start+own, label)
@@ -248,7 +249,7 @@ func (t *Timeline) stage(s placement.Stage, device, copies, m int, start float64
 	}
 }
 
-// inputHop is what the endpoint's input takes to the first stage.
+// inputHop returns the seconds of the transfer from the endpoint to the first stage.
 func inputHop(plan *placement.Plan, problem placement.Problem, r placement.Pipeline, stages []placement.Stage) float64 {
 	if len(stages) == 0 {
 		return 0

@@ -22,20 +22,20 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// Rule is how a program divides a model.
+// Rule is another program's rule for partitioning a model.
 type Rule string
 
 // The rules.
 const (
-	RuleSingle Rule = "single-host"  // all blocks on the host that is fastest with them
+	RuleSingle Rule = "single-host"  // all blocks on the fastest host that holds them
 	RuleAll    Rule = "all-hosts"    // llama.cpp: every host, blocks in proportion to its memory
 	RuleFewest Rule = "fewest-hosts" // exo: hosts by memory until the model fits, blocks in proportion to their memory
 )
 
-// Rules are all rules in the order that people read them.
+// Rules returns all rules in display order.
 func Rules() []Rule { return []Rule{RuleSingle, RuleAll, RuleFewest} }
 
-// Title says what a rule does.
+// Title describes a rule.
 func (r Rule) Title() string {
 	switch r {
 	case RuleAll:
@@ -47,19 +47,19 @@ func (r Rule) Title() string {
 	}
 }
 
-// Outcome is what a rule's cut takes.
+// Outcome is the forecast for a rule's partition.
 type Outcome struct {
 	Rule        Rule    `json:"rule"`
 	Title       string  `json:"title"`
 	Fits        bool    `json:"fits"`
 	StepSeconds float64 `json:"step_seconds,omitempty"`
-	Factor      float64 `json:"factor,omitempty"` // of the plan's step
+	Factor      float64 `json:"factor,omitempty"` // StepSeconds divided by the plan's
 	Nodes       int     `json:"nodes,omitempty"`
-	Cut         string  `json:"cut,omitempty"` // "a=30,b=10", as pins are written
-	Why         string  `json:"why,omitempty"` // when it does not fit
+	Cut         string  `json:"cut,omitempty"` // in the syntax of pins: "a=30,b=10"
+	Why         string  `json:"why,omitempty"` // set if it does not fit
 }
 
-// String is "2.10 s/it, 1.24 times as long" or "out of memory: ...".
+// String returns a text such as "2.10 s/it, 1.24 times as long" or "out of memory: ...".
 func (o Outcome) String() string {
 	if !o.Fits {
 		return o.Why
@@ -67,8 +67,8 @@ func (o Outcome) String() string {
 	return fmt.Sprintf("%s, %.2f times as long", placement.PerStep(o.StepSeconds), o.Factor)
 }
 
-// Compare prices every rule for the problem's objective beside a plan that takes step seconds. Errors are those of
-// [placement.Place], but for a cut that does not fit, which is an outcome.
+// Compare prices every rule for the problem's objective, relative to a plan that takes step seconds. A partition
+// that does not fit is an outcome. All other errors are those of [placement.Place].
 func Compare(p placement.Problem, step float64) ([]Outcome, error) {
 	var out []Outcome
 	for _, r := range Rules() {
@@ -134,7 +134,7 @@ func nodes(plan *placement.Plan) int {
 	return len(slices.Compact(ids))
 }
 
-// pins are the blocks of each node in pipeline order.
+// pins returns each node's blocks, in pipeline order.
 func pins(plan *placement.Plan) []placement.Pin {
 	var out []placement.Pin
 	for _, s := range plan.Stages {
@@ -147,7 +147,7 @@ func pins(plan *placement.Plan) []placement.Pin {
 	return out
 }
 
-// Text writes a cut as pins are written, the first eight of them.
+// Text formats the first eight pins, and the number of the others.
 func Text(pins []placement.Pin) string {
 	const named = 8
 	text := ""
@@ -169,7 +169,7 @@ type host struct {
 	memory placement.Bytes
 }
 
-// Cut gives the blocks of each host by [RuleAll] or [RuleFewest], or says why there is no cut.
+// Cut partitions the blocks by [RuleAll] or [RuleFewest], or returns the reason why it cannot.
 func Cut(p placement.Problem, r Rule) (pins []placement.Pin, why string) {
 	hosts := usable(p)
 	if len(hosts) == 0 {
@@ -195,7 +195,7 @@ func Cut(p placement.Problem, r Rule) (pins []placement.Pin, why string) {
 	return pins, ""
 }
 
-// usable are the hosts that could run a block, in the order of their ids, with the memory that these rules count.
+// usable returns the hosts that could run a block, sorted by id, with the memory that these rules count.
 func usable(p placement.Problem) []host {
 	var out []host
 	for _, n := range p.Nodes {
@@ -210,8 +210,8 @@ func usable(p placement.Problem) []host {
 	return out
 }
 
-// memory is what a host's computing devices may keep of weights: its GPUs', or its CPU's where no GPU computes in the
-// dtype. The scratch of a forward is taken off, which the programs themselves leave to the user.
+// memory returns a host's memory for weights: that of its GPUs, or of its CPU if no GPU has the compute dtype. It
+// subtracts the scratch of a forward, which the other programs leave to the user.
 func memory(n placement.Node, p placement.Problem) placement.Bytes {
 	var gpu, cpu, scratch placement.Bytes
 	for _, r := range p.Model.Runs {
@@ -235,8 +235,8 @@ func memory(n placement.Node, p placement.Problem) placement.Bytes {
 	return cpu
 }
 
-// proportional divides a number of blocks by memory: whole shares first, then one more to the largest remainders, the
-// first hosts on a tie.
+// proportional divides blocks in proportion to memory, by the largest remainder method. Ties go to the first
+// hosts.
 func proportional(blocks int, hosts []host) []int {
 	total := 0.0
 	for _, h := range hosts {

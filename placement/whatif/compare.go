@@ -15,7 +15,7 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// Row is one scenario's plan beside the base.
+// Row is one scenario's plan, compared with the base.
 type Row struct {
 	Change      string                `json:"change"` // empty for the base
 	Fits        bool                  `json:"fits"`
@@ -24,15 +24,16 @@ type Row struct {
 	Stages      int                   `json:"stages,omitempty"`
 	Pipelines   int                   `json:"pipelines,omitempty"`
 	Nodes       []string              `json:"nodes,omitempty"`
-	Peak        placement.Bytes       `json:"peak_bytes,omitempty"` // the largest of its devices
+	Peak        placement.Bytes       `json:"peak_bytes,omitempty"` // the largest peak of its devices
 	Certificate placement.Certificate `json:"certificate,omitzero"`
-	Short       placement.Bytes       `json:"short_bytes,omitempty"` // what it lacks where it does not fit
+	Short       placement.Bytes       `json:"short_bytes,omitempty"` // missing memory, if it does not fit
 	Why         string                `json:"why,omitempty"`
 	OtherWork   bool                  `json:"other_work,omitempty"` // the change sets another objective, so the steps are not comparable
 }
 
-// Compare places the base, each change alone, and all changes together where there are several that do not take each
-// other's place. The first row is the base. Errors are those of [Apply] and of [placement.Place], but for a scenario that does not fit, which is a row.
+// Compare plans the base and each change alone. If there are several changes and none replaces another, it also
+// plans all of them together. The first row is the base. A scenario that does not fit is a row. All other errors
+// are those of [Apply] and [placement.Place].
 func Compare(base Scenario, changes []string, opt Options) ([]Row, error) {
 	applied, scenarios := [][]string{nil}, []Scenario{base}
 	all, together := base, len(changes) > 1 && !hasAlternatives(changes)
@@ -127,7 +128,7 @@ func Header() []string {
 	return []string{"CHANGE", "STEP", "DELTA", "STAGES", "NODES", "PEAK", "CERTIFICATE"}
 }
 
-// Cells are the row as a table shows it.
+// Cells returns the row's cells for a table.
 func (r Row) Cells() []string {
 	name := r.Change
 	if name == "" {
@@ -156,7 +157,7 @@ func (r Row) Cells() []string {
 	return []string{name, placement.PerStep(r.StepSeconds), delta, stages, plaintext.List(r.Nodes, 4), bytesize.Memory(r.Peak), certificate}
 }
 
-// refused is the row of a scenario that does not fit.
+// refused returns the row of a scenario that does not fit.
 func refused(err error) Row {
 	if nowhere, ok := errors.AsType[*placement.InfeasibleError](err); ok {
 		why := nowhere.Why

@@ -38,7 +38,7 @@ import (
 	"github.com/distorch/distorch/placement/cluster"
 )
 
-// Error says where a change cannot be read, what was expected there, and what is near.
+// Error reports a syntax error in a change, with the expected input and the nearest valid word.
 type Error struct {
 	Text    string // the whole change
 	Offset  int    // bytes before the fault
@@ -54,7 +54,7 @@ func (e *Error) Error() string {
 	return fmt.Sprintf("what-if %q: character %d: want %s%s", e.Text, e.Offset+1, e.Want, near)
 }
 
-// Tables says at what the model's block table was made.
+// Tables holds the settings for which the model's block tables were built.
 type Tables struct {
 	Workload string
 	DType    placement.DType // of the computation
@@ -66,17 +66,17 @@ type Tables struct {
 	StateBits int
 }
 
-// Scenario is a problem and what its tables were made at.
+// Scenario is a problem with the settings of its block tables.
 type Scenario struct {
 	Problem placement.Problem
 	Tables  Tables
 }
 
-// Options are the caller's knowledge. A nil function makes the edits that need it errors.
+// Options holds the caller's lookups. An edit that needs a nil function fails.
 type Options struct {
-	// Device is a device by a catalogue's name, without an id. Its error names what is near.
+	// Device returns a device of the catalogue, without an id. Its error suggests a similar name.
 	Device func(name string) (placement.Device, error)
-	// Table makes the block tables at another workload, dtype or storage.
+	// Table builds the block tables for another workload, compute dtype or storage dtype.
 	Table func(t Tables) (placement.Model, []placement.Batch, error)
 	// Objective reads an objective as the command line writes it.
 	Objective func(text string) (placement.Objective, error)
@@ -97,7 +97,8 @@ type editor struct {
 	s    Scenario
 }
 
-// Apply makes one change. The scenario given is left as it was. Errors are *[Error], or those of the options' functions.
+// Apply returns a copy of the scenario with one change. It returns an *[Error], or an error from the options'
+// functions.
 func Apply(s Scenario, text string, opt Options) (Scenario, error) {
 	if len(text) > maxText {
 		return s, &Error{Text: plaintext.Truncate(text, 40, "..."), Want: fmt.Sprintf("at most %d characters", maxText)}
@@ -121,7 +122,7 @@ func Apply(s Scenario, text string, opt Options) (Scenario, error) {
 	return e.s, nil
 }
 
-// word is a piece of the text with its place.
+// word is a piece of the text with its offset.
 type word struct {
 	s  string
 	at int
@@ -132,7 +133,7 @@ func (w word) trim() word {
 	return word{strings.TrimRight(left, " \t"), w.at + len(w.s) - len(left)}
 }
 
-// cut is the piece before and behind the first sep.
+// cut splits w around the first sep.
 func (w word) cut(sep string) (before, after word, ok bool) {
 	i := strings.Index(w.s, sep)
 	if i < 0 {
@@ -239,7 +240,7 @@ func (e *editor) figure(n *placement.Node, key string, value word) (err error) {
 	return err
 }
 
-// names are the labels of all nodes.
+// names returns the labels of all nodes.
 func (e *editor) names() []string {
 	var out []string
 	for _, n := range e.s.Problem.Nodes {
