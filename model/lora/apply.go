@@ -16,22 +16,22 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Mode says when a difference is added.
+// Mode selects when a LoRA's weight difference is applied.
 type Mode string
 
 // The modes.
 const (
-	Add   Mode = "add"   // to a linear's result at run time; the strength is an input
-	Merge Mode = "merge" // to the weight when it is loaded; the strength is fixed
+	Add   Mode = "add"   // at run time, to a linear's result. The strength is an input.
+	Merge Mode = "merge" // at load time, to the weight. The strength is fixed.
 )
 
-// Bounds on what a deployment may ask for.
+// Limits on the LoRAs of one deployment.
 const (
 	MaxUses     = 16
 	MaxStrength = 100
 )
 
-// ParseMode reads a mode; "" is Add.
+// ParseMode parses a mode. The empty string means Add.
 func ParseMode(s string) (Mode, error) {
 	switch m := Mode(s); m {
 	case "":
@@ -42,7 +42,7 @@ func ParseMode(s string) (Mode, error) {
 	return "", fmt.Errorf("LoRA mode %s: use %s or %s", plaintext.Quote(s), Add, Merge)
 }
 
-// CheckStrength refuses strengths that are no numbers or senseless.
+// CheckStrength rejects NaN and strengths beyond ±MaxStrength.
 func CheckStrength(s float64) error {
 	if !(math.Abs(s) <= MaxStrength) {
 		return fmt.Errorf("LoRA strength %g: must be -%d to %d", s, MaxStrength, MaxStrength)
@@ -52,10 +52,10 @@ func CheckStrength(s float64) error {
 
 // Use is one LoRA of a deployment.
 type Use struct {
-	Name     string // for people
+	Name     string // display name
 	Patch    *Patch
 	Mode     Mode
-	Strength float32 // of Merge; what requests get that name none, of Add
+	Strength float32 // fixed for Merge, and the requests' default for Add
 }
 
 // Base is a model without LoRAs.
@@ -69,24 +69,22 @@ type Base struct {
 // Model is a model with its LoRAs.
 type Model struct {
 	Graph  *graph.Model
-	Params arch.Params             // the base's, unless a LoRA makes it another variant
-	Stored map[string]tensor.DType // by resolved weight name; of made weights, what they are made as
-	// Made are the weights that are not the checkpoint's as they are there, by
-	// resolved name.
+	Params arch.Params             // the base's, unless a LoRA turns the model into another variant
+	Stored map[string]tensor.DType // dtypes by resolved weight name, including computed weights
+	// Made holds the weights that Overlay computes instead of reading them from the checkpoint, by resolved name.
 	Made map[string]Made
-	// Added are the uses that have a strength in the input StrengthInput, in its
-	// order, as indices of Uses.
+	// Added lists the uses in mode Add as indices of Uses. Their strengths are in StrengthInput in this order.
 	Added  []int
 	Uses   []Use
 	Suffix string                  // of the numerics class: "+lora", "+lora-merge"
 	shapes map[string]tensor.Shape // of the checkpoint's weights, as vectors or matrices
 }
 
-// StrengthInput is the request input [L] f32 of the strengths of added LoRAs;
-// it comes with every step.
+// StrengthInput names the request input [L] f32 that holds the strengths of the added LoRAs. It is sent with every
+// step.
 const StrengthInput = graph.LoRAStrength
 
-// strengthTravel is the same value on its way from stage to stage.
+// strengthTravel names the strengths as they pass from stage to stage.
 const strengthTravel = graph.LoRAStrength + ".travel"
 
 // Made is a weight that Overlay computes.
@@ -95,11 +93,11 @@ type Made struct {
 	DType  tensor.DType
 	kind   madeKind
 	target string // the weight that it changes
-	first  int64  // of the rows of target that it changes, and how many
+	first  int64  // first and count select the changed rows of target
 	count  int64
-	ranks  []int // of every added use
-	bias   bool  // an up with a column for every added use: its difference of the bias
-	use    int   // of an elementwise difference or a factor of LoKr
+	ranks  []int // one for each added use
+	bias   bool  // the up matrix has one more column per added use, for its bias difference
+	use    int   // the use that an elementwise difference or a LoKr factor belongs to
 	factor factors
 }
 
@@ -114,7 +112,7 @@ const (
 	madeDifference
 )
 
-// part is a graph of a model and how often it is run with other weights.
+// part is one graph of a model and the number of blocks that run it.
 type part struct {
 	graph *graph.Graph
 	count int64
@@ -133,11 +131,11 @@ func parts(g *graph.Model) []part {
 	return append(out, part{&g.Tail, 1, false})
 }
 
-// Apply puts LoRAs on a model: the graph gets an input for the strengths of the
-// added ones and, behind every linear, norm and table that they change, nodes
-// that add the difference. Merged ones change no graph. A layer that one block of a run
-// has changed is changed by zeros in the others. compute is the dtype that made
-// weights rest in, except that merged ones of F32 and BF16 weights keep those.
+// Apply returns the model b with LoRAs. For added LoRAs, the graph gets an input for the strengths, and nodes that
+// add the difference after every changed linear, norm and table. If a layer is changed in one block of a run, the
+// other blocks add zeros. Merged LoRAs do not change the graph.
+//
+// Computed weights are stored as compute, except that merged F32 and BF16 weights keep their dtype.
 func Apply(b Base, compute tensor.DType, uses []Use) (*Model, error) {
 	if len(uses) > MaxUses {
 		return nil, fmt.Errorf("%d LoRAs, at most %d", len(uses), MaxUses)
@@ -154,7 +152,7 @@ func Apply(b Base, compute tensor.DType, uses []Use) (*Model, error) {
 	r.out.shapes = maps.Clone(r.shapes)
 	for i := range r.out.Uses {
 		for name, view := range r.out.Uses[i].Patch.views {
-			if len(r.shapes[name]) != 2 || len(view) != 2 || r.shapes[name][0] != view[0] { // else the graph's, which may be wider
+			if len(r.shapes[name]) != 2 || len(view) != 2 || r.shapes[name][0] != view[0] { // otherwise keep the graph's shape, which may be wider
 				r.out.shapes[name] = view
 			}
 		}
@@ -208,7 +206,7 @@ type rewriter struct {
 	mergedAny bool
 }
 
-// take checks the uses.
+// take validates the uses and sorts them into added and merged ones.
 func (r *rewriter) take() error {
 	for i := range r.out.Uses {
 		u := &r.out.Uses[i]
@@ -232,8 +230,8 @@ func (r *rewriter) take() error {
 	return nil
 }
 
-// widened is the base's graph, or that with the input layers which the LoRAs
-// make wider; in either case with no graph shared.
+// widened returns a copy of the base graph. If LoRAs widen input layers, it builds the graph again with the wider
+// layers.
 func (r *rewriter) widened() (*graph.Model, error) {
 	wider := map[string]tensor.Shape{}
 	for i := range r.out.Uses {
@@ -259,7 +257,7 @@ func (r *rewriter) widened() (*graph.Model, error) {
 	return p.Build(r.base.Options), nil
 }
 
-// cloned shares no slice that a rewrite changes.
+// cloned copies g, including every slice that a rewrite changes.
 func cloned(g *graph.Model) *graph.Model {
 	m := *g
 	m.Inputs, m.Travel, m.Runs = slices.Clone(g.Inputs), slices.Clone(g.Travel), slices.Clone(g.Runs)
@@ -277,7 +275,7 @@ func cloned(g *graph.Model) *graph.Model {
 	return &m
 }
 
-// rewrite adds the input of strengths and what is behind linears.
+// rewrite adds the strength input and the nodes that follow changed layers.
 func (r *rewriter) rewrite() {
 	if len(r.out.Added) == 0 {
 		return
@@ -293,7 +291,7 @@ func (r *rewriter) rewrite() {
 	}
 }
 
-// merged lists the weights that change when they are loaded.
+// merged records the weights that change at load time.
 func (r *rewriter) merged() {
 	for i := range r.out.Uses {
 		u := &r.out.Uses[i]

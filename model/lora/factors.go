@@ -12,19 +12,19 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// factors are LoKr's A [an,ak] and B [bn,bk] of one use on rows of a linear. The
-// linear's result changes by (A⊗B)·x, for which x is taken as ak pieces of bk: B
-// is applied to every piece and A across them. That costs an an'th of what their
-// product would, which is as large as the weight. Other products that are no
-// pair, DoRA above all, are that large: then B is the whole difference and there
-// is no A.
+// factors describes the LoKr matrices A [an,ak] and B [bn,bk] of one use on a range of a linear's rows. The
+// linear's result changes by (A⊗B)·x. For this, x is split into ak pieces of length bk. B is applied to each piece
+// and A across the pieces. This costs 1/an of the full product, which is as large as the weight.
+//
+// Other products that are not low-rank, such as DoRA, need that full size. For them B is the whole difference and
+// there is no A.
 type factors struct {
 	at             group
-	added          int // the use, by its place among the added ones
+	added          int // the use's index among the added uses
 	an, ak, bn, bk int64
 }
 
-// factors are those of a weight in any block of a part, in order.
+// factors returns the sorted factors that a weight has in any block of a part.
 func (r *rewriter) factors(weight string, p part) []factors {
 	all := map[factors]bool{}
 	for i := range p.count {
@@ -51,7 +51,7 @@ func (p *Product) factorsOf(added int) factors {
 	return f
 }
 
-// madeFactors are B and, where there is one, A.
+// madeFactors returns the computed weights for B and, if it exists, A.
 func (r *rewriter) madeFactors(f factors) []Made {
 	ranks := make([]int, len(r.out.Added))
 	ranks[f.added] = int(f.bn)
@@ -65,8 +65,7 @@ func (r *rewriter) madeFactors(f factors) []Made {
 	return []Made{b, a}
 }
 
-// factorRows computes rows of a factor; those of a block that the file does
-// not change in this way are zeros.
+// factorRows computes rows of a factor. They are zeros for a block that the file does not change in this way.
 func (o *Overlay) factorRows(v []float32, m Made, at, n int64) error {
 	for i := range o.model.Uses[m.use].Patch.Products[m.target] {
 		p := &o.model.Uses[m.use].Patch.Products[m.target][i]
@@ -92,15 +91,15 @@ func (o *Overlay) factorRows(v []float32, m Made, at, n int64) error {
 	return nil
 }
 
-// sketch adds nodes to a graph whose values are like one of them but in their
-// last dimensions.
+// sketch builds graph nodes whose outputs have the kind and shape of one template value, except in the last
+// dimensions.
 type sketch struct {
 	g     *graph.Graph
 	like  graph.Value
 	nodes []graph.Node
 }
 
-// value adds a value; last take the place of its last dimension.
+// value adds a value. The dimensions in last replace the template's last dimension.
 func (s *sketch) value(name string, last ...graph.Expr) graph.ValueID {
 	v := graph.Value{Name: name, Kind: s.like.Kind, Shape: slices.Clone(s.like.Shape)}
 	if len(last) > 0 {
@@ -118,7 +117,7 @@ func (s *sketch) node(name string, n graph.Node, last ...graph.Expr) graph.Value
 	return out
 }
 
-// kronecker is strength·(A⊗B)·x, or strength·B·x; w are B and A.
+// kronecker adds nodes that compute strength·(A⊗B)·x, or strength·B·x without an A. The weights w are B and A.
 func (s *sketch) kronecker(name string, x, strength graph.ValueID, f factors, ranks []int, w []graph.WeightID) graph.ValueID {
 	one := func(op graph.Op, in graph.ValueID) graph.Node { return graph.Node{Op: op, In: []graph.ValueID{in}} }
 	swap := func(in graph.ValueID) graph.Node {
@@ -146,9 +145,9 @@ func (s *sketch) kronecker(name string, x, strength graph.ValueID, f factors, ra
 	return s.node(name, one(graph.OpReshape, t), graph.Int(f.at.count))
 }
 
-// add makes out of y with d added to its columns from at.first on.
+// add adds nodes that compute out as y plus d, where d starts at column at.first.
 func (s *sketch) add(name string, y, d, out graph.ValueID, at group) {
-	width := s.like.Shape[len(s.like.Shape)-1].Value // a linear's is no expression
+	width := s.like.Shape[len(s.like.Shape)-1].Value // constant for a linear
 	if at.first == 0 && at.count == width {
 		s.nodes = append(s.nodes, graph.Node{Op: graph.OpAdd, In: []graph.ValueID{y, d}, Out: []graph.ValueID{out}})
 		return

@@ -58,11 +58,11 @@ func (r *rewriter) part(p part, input, travel graph.Value) {
 	}
 }
 
-// group is rows of one linear that pairs change together.
+// group is a range of a linear's rows that low-rank pairs change together.
 type group struct{ first, count int64 }
 
-// groups are those of a weight in any block of a part, in order; the whole
-// comes first where a bias is changed.
+// groups returns the sorted groups that a weight has in any block of a part. If the bias changes, the first group
+// covers all rows.
 func (r *rewriter) groups(weight, bias string, p part) []group {
 	all := map[group]bool{}
 	for i := range p.count {
@@ -80,8 +80,8 @@ func (r *rewriter) groups(weight, bias string, p part) []group {
 	return slices.SortedFunc(maps.Keys(all), func(a, b group) int { return cmp.Or(cmp.Compare(a.first, b.first), cmp.Compare(b.count, a.count)) })
 }
 
-// behind appends a linear or a norm and what its result is changed by: the last
-// node makes the value that the first made, so that nothing else changes.
+// behind appends a linear or a norm, followed by the nodes that add its differences. The last node produces the
+// original output value, so the rest of the graph is unchanged.
 func (r *rewriter) behind(nodes []graph.Node, p part, n graph.Node, weight, bias string, strength func() graph.ValueID) []graph.Node {
 	g := p.graph
 	groups, factors := r.groups(weight, bias, p), r.factors(weight, p)
@@ -100,7 +100,7 @@ func (r *rewriter) behind(nodes []graph.Node, p part, n graph.Node, weight, bias
 		r.newer = true
 		x = b.node(made.Name+".plain", graph.Node{Op: n.Op, In: n.In, Attrs: n.Attrs})
 	}
-	// next is where the sum goes after one more change.
+	// next returns the value that receives the sum after one more change.
 	next := func(name string) graph.ValueID {
 		if left--; left == 0 {
 			return final
@@ -131,7 +131,7 @@ func (r *rewriter) behind(nodes []graph.Node, p part, n graph.Node, weight, bias
 	return b.nodes
 }
 
-// weights adds made weights of every block to a graph.
+// weights adds computed weights to a part's graph and records them for every block.
 func (r *rewriter) weights(p part, target string, names []string, made ...Made) (ids []graph.WeightID) {
 	for k, m := range made {
 		for i := range p.count {
@@ -144,8 +144,7 @@ func (r *rewriter) weights(p part, target string, names []string, made ...Made) 
 	return ids
 }
 
-// make says how large the pair of a group is: the ranks are the largest over
-// the blocks.
+// make returns the down and up weights of a group. Each rank is the maximum over the blocks.
 func (r *rewriter) make(weight, bias string, at group, p part) (down, up Made) {
 	ranks := make([]int, len(r.out.Added))
 	biased := false
@@ -163,7 +162,7 @@ func (r *rewriter) make(weight, bias string, at group, p part) (down, up Made) {
 	for _, n := range ranks {
 		sum += int64(n)
 	}
-	if sum == 0 { // a bias alone: an operation takes no empty weight
+	if sum == 0 { // only a bias changes, and operations reject empty weights
 		ranks[0], sum = 1, 1
 	}
 	wide := sum
@@ -172,12 +171,12 @@ func (r *rewriter) make(weight, bias string, at group, p part) (down, up Made) {
 	}
 	base := Made{DType: r.compute, first: at.first, count: at.count, ranks: ranks, bias: biased}
 	down, up = base, base
-	down.kind, down.Shape = madeDown, tensor.Shape{sum, shape[len(shape)-1]} // a norm's is square
+	down.kind, down.Shape = madeDown, tensor.Shape{sum, shape[len(shape)-1]} // square for a norm
 	up.kind, up.Shape = madeUp, tensor.Shape{at.count, wide}
 	return down, up
 }
 
-// rankOf is the rank of one use's difference of a group.
+// rankOf returns the total rank of one patch's differences of a group.
 func rankOf(p *Patch, weight string, at group) (n int64) {
 	for _, x := range p.terms(weight) {
 		if x.at() == at {

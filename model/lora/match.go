@@ -16,35 +16,36 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Pair is a low-rank difference of rows of one weight: rows First to First+Rows
-// change by strength·Alpha/rank·Up·Down, of which Up's rows From on are taken.
+// Pair is a low-rank difference of one weight. Rows First to First+Rows change by strength·Alpha/rank·Up·Down,
+// using Up's rows starting at From.
 type Pair struct {
 	Up, Down          Tensor
-	Alpha             string   // tensor of one number; "" for a factor of 1
-	Given             *float32 // the alpha, where it is no tensor
+	Alpha             string   // name of a scalar tensor, or "" for a factor of 1
+	Given             *float32 // alpha as a value, if it is not stored in a tensor
 	First, From, Rows int64
 }
 
-// Rank is the number of rows of Down.
+// Rank returns the number of rows of Down.
 func (p Pair) Rank() int64 { return p.Down.Shape[0] }
 
-// Full is a difference of a weight's shape: rows First to First+Rows change by
-// strength times rows From on.
+// Full is a full-rank difference. Rows First to First+Rows of the weight change by strength times the tensor's
+// rows starting at From.
 type Full struct {
 	Tensor            Tensor
 	First, From, Rows int64
 }
 
-// Patch is what one file changes of one model, by the model's weights.
+// Patch holds the changes that one file makes to one model, by weight name.
 type Patch struct {
 	Pairs    map[string][]Pair
 	Full     map[string][]Full
 	Products map[string][]Product
 	Set      map[string]Tensor
-	// Wider are weights that get further columns, zero before the difference.
+	// Wider holds the new shapes of weights that gain columns. The new columns are zero before the difference is
+	// added.
 	Wider map[string]tensor.Shape
-	// Refused are tensors whose kind is not supported, Unused those that fit
-	// nothing of this model: both listed by key, with the reason.
+	// Refused lists tensors of unsupported kinds. Unused lists tensors that match nothing in this model. Both are
+	// sorted by key.
 	Refused, Unused []Note
 	// Layers is how many of the file's layers are applied.
 	Layers int
@@ -71,7 +72,7 @@ func (p *Patch) changes(weight string) bool {
 	return p.towards[weight].Name != "" || len(p.Pairs[weight])+len(p.Full[weight])+len(p.Products[weight]) > 0
 }
 
-// Note is tensors of a file that are not applied, and why.
+// Note lists tensors of a file that are not applied, with the reason.
 type Note struct {
 	Keys   []string
 	Reason string
@@ -79,10 +80,10 @@ type Note struct {
 
 func (n Note) String() string { return list(n.Keys) + ": " + n.Reason }
 
-// ErrUnsupported is in the chain of a refusal of kinds of differences.
+// ErrUnsupported is wrapped by the error for an unsupported kind of difference.
 var ErrUnsupported = errors.New("not supported")
 
-// Err refuses a file of unsupported kinds, or one that changes nothing.
+// Err returns an error if the file has unsupported kinds or changes nothing.
 func (p *Patch) Err() error {
 	if len(p.Refused) > 0 {
 		var texts []string
@@ -110,7 +111,7 @@ const maxListed = 6
 // list returns the first few names, quoted, and the number of the others.
 func list(names []string) string { return plaintext.ListAndFunc(names, maxListed, plaintext.Quote) }
 
-// Match says what the file changes of a model. What it cannot apply it lists.
+// Match returns the changes that f makes to a model. Tensors that cannot be applied are listed in the patch.
 func Match(g *graph.Model, p arch.Params, f *File) *Patch {
 	m := newModel(g, p)
 	out := newPatch()
@@ -145,7 +146,7 @@ func Match(g *graph.Model, p arch.Params, f *File) *Patch {
 	return out
 }
 
-// match adds what one layer of a file changes, or lists it.
+// match adds the changes of one layer to all, or lists the layer in out as refused or unused.
 func (m *model) match(c *Change, all *claims, out *Patch) {
 	unused := func(why string) { out.Unused = append(out.Unused, Note{c.Keys, why}) }
 	to := m.find(c.Layer)
@@ -179,11 +180,11 @@ func (m *model) match(c *Change, all *claims, out *Patch) {
 	}
 }
 
-// claim is one change of rows of one weight: one of its pointers is set.
+// claim is one change to a range of one weight's rows. Exactly one of its pointers is set.
 type claim struct {
 	weight       string
 	first, count int64
-	keys         []string // the tensors that it is made of
+	keys         []string // names of its tensors
 	pair         *Pair
 	full         *Full
 	product      *Product
@@ -191,18 +192,17 @@ type claim struct {
 	wider        tensor.Shape
 }
 
-// slot is what one claim alone may change: as ComfyUI keeps one difference for
-// each stretch of a weight, the later takes the place of the earlier (comfy/lora.py,
-// load_lora).
+// slot is a range of a weight's rows that only one claim may change. A later claim replaces an earlier one,
+// because ComfyUI keeps one difference per range (comfy/lora.py, load_lora).
 type slot struct {
 	weight       string
 	first, count int64
 }
 
-// claims are those of a file's layers, in order.
+// claims collects the claims of a file's layers, in order.
 type claims struct {
 	all   []claim
-	layer []int // of each
+	layer []int // the layer index of each claim
 	count int
 }
 
@@ -213,7 +213,7 @@ func (c *claims) add(found []claim) {
 	c.count++
 }
 
-// settle puts the claims that count into a patch, and lists the others.
+// settle adds the last claim of each slot to out and lists the others as unused.
 func (c *claims) settle(out *Patch) {
 	last := map[slot]int{}
 	for i, x := range c.all {
@@ -248,8 +248,8 @@ func (x *claim) put(out *Patch) {
 	}
 }
 
-// loose takes a tensor under a norm's own name for its replacement, as BFL's
-// control LoRAs have it.
+// loose treats a tensor that is named after a norm as the norm's replacement. BFL's control LoRAs contain such
+// tensors.
 func (m *model) loose(t Tensor) (claim, error) {
 	to := m.layers[t.Name]
 	switch {
@@ -262,7 +262,7 @@ func (m *model) loose(t Tensor) (claim, error) {
 	return m.replaced(t, to)
 }
 
-// replaced is the replacement of a whole weight.
+// replaced returns the claim that replaces a whole weight with t.
 func (m *model) replaced(t Tensor, to []rows) (claim, error) {
 	if err := plain(t); err != nil {
 		return claim{}, err
@@ -296,7 +296,7 @@ func (m *model) layer(c *Change, to []rows) (found []claim, skipped []Note) {
 	return found, skipped
 }
 
-// weight returns the changes of a layer's weight, the later over the earlier.
+// weight returns the changes to a layer's weight. Later ones take precedence.
 func (m *model) weight(c *Change, to []rows) ([]claim, error) {
 	all, err := m.adapter(c, to)
 	if err != nil {
@@ -329,7 +329,7 @@ func (m *model) bias(layer string, t Tensor, to []rows) ([]claim, error) {
 	return m.full(t, to)
 }
 
-// adapter is the change by a pair, or by what is made of several matrices.
+// adapter returns the changes that a layer's low-rank pair or Product makes.
 func (m *model) adapter(c *Change, to []rows) (all []claim, err error) {
 	alpha := ""
 	if a, ok := c.Tensors[Alpha]; ok {
@@ -373,8 +373,8 @@ func (m *model) adapter(c *Change, to []rows) (all []claim, err error) {
 	return all, nil
 }
 
-// matrix is a tensor as one: further dimensions, as those of a convolution of
-// one pixel, belong to the columns.
+// matrix flattens t to two dimensions. Further dimensions, such as those of a 1×1 convolution, become part of the
+// columns.
 func matrix(t Tensor) Tensor {
 	if len(t.Shape) > 2 {
 		if n, err := t.Shape[1:].Elements(); err == nil {
@@ -384,7 +384,7 @@ func matrix(t Tensor) Tensor {
 	return t
 }
 
-// pair is the low-rank difference of every stretch of rows.
+// pair returns the layer's low-rank difference for each range of rows in to.
 func (m *model) pair(c *Change, to []rows) ([]Pair, error) {
 	up, hasUp := c.Tensors[Up]
 	down, hasDown := c.Tensors[Down]
@@ -420,7 +420,7 @@ func (m *model) pair(c *Change, to []rows) ([]Pair, error) {
 	return out, nil
 }
 
-// fits refuses an up and a down that have no product.
+// fits checks that up and down can be multiplied.
 func fits(up, down Tensor) error {
 	switch {
 	case len(up.Shape) != 2 || len(down.Shape) != 2:
@@ -433,7 +433,7 @@ func fits(up, down Tensor) error {
 	return errors.Join(plain(up), plain(down))
 }
 
-// full is a whole difference of every stretch of rows; t without a name is none.
+// full returns the full-rank difference t for each range of rows in to. It returns nil if t has no name.
 func (m *model) full(t Tensor, to []rows) (out []claim, err error) {
 	if t.Name == "" {
 		return nil, nil
@@ -484,7 +484,7 @@ func total(to []rows) (n int64) {
 	return n
 }
 
-// plain refuses dtypes that no LoRA has.
+// plain rejects dtypes that LoRA files do not use.
 func plain(t Tensor) error {
 	switch t.DType {
 	case tensor.F32, tensor.BF16, tensor.F16, tensor.F64, tensor.F8E4M3, tensor.F8E5M2:

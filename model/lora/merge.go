@@ -11,8 +11,7 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// change is one step from a weight of the checkpoint to that with LoRAs: one of
-// set, towards, pair, full and product.
+// change is one modification of a checkpoint's weight. Exactly one of set, towards, pair, full and product is set.
 type change struct {
 	use     int
 	set     string
@@ -22,8 +21,8 @@ type change struct {
 	product *Product
 }
 
-// changes are those of a weight that are made when it is loaded, in order: for
-// every use in turn what it sets, and what it adds where it is merged.
+// changes returns the load-time changes of a weight in order. Each use contributes its replacement, and its
+// differences if it is merged.
 func (o *Overlay) changes(name string) (all []change) {
 	for u := range o.model.Uses {
 		use := &o.model.Uses[u]
@@ -49,9 +48,9 @@ func (o *Overlay) changes(name string) (all []change) {
 	return all
 }
 
-// through computes rows of a weight with changes: the base's, expanded to
-// float32, with zeros in further columns, then w + strength·factor·difference
-// for one after the other, a product summed over the rank first, as ComfyUI does.
+// through computes n rows of a weight with changes applied. It dequantises the base weight to float32 and pads new
+// columns with zeros. It then computes w + strength·factor·difference for each change in turn. Products are summed
+// over the rank first, as in ComfyUI.
 func (o *Overlay) through(v []float32, name string, changes []change, at, n, width int64) error {
 	if err := o.base(v, name, at, n, width); err != nil {
 		return err
@@ -79,8 +78,7 @@ func (o *Overlay) through(v []float32, name string, changes []change, at, n, wid
 	return nil
 }
 
-// addProduct adds a difference of several matrices, or moves the weight towards
-// what DoRA makes of it.
+// addProduct adds a Product's difference. For DoRA it interpolates between the weight and its renormalised form.
 func (o *Overlay) addProduct(v []float32, name string, before []change, c change, at, n, width int64) error {
 	p := c.product
 	from, to := max(p.First, at), min(p.First+p.Rows, at+n)
@@ -135,8 +133,8 @@ func (o *Overlay) addPair(v []float32, use int, p Pair, strength float32, at, n,
 	return nil
 }
 
-// addRows is to + Σ by[r]·rows[r], r ascending, each product and sum rounded:
-// four rows at a time, so that to is read and written less often.
+// addRows adds Σ by[r]·rows[r] to to, with r ascending and every product and sum rounded. It handles four rows per
+// pass to reduce memory traffic.
 func addRows(to, rows, by []float32) {
 	k := len(to)
 	for ; len(by) >= 4; by, rows = by[4:], rows[4*k:] {
@@ -154,7 +152,8 @@ func addRows(to, rows, by []float32) {
 	}
 }
 
-// addTimes is to + from·by: a product and a sum, each rounded, on every CPU.
+// addTimes adds from·by to to. The product and the sum are rounded separately, so that every CPU gives the same
+// result.
 func addTimes(to, from []float32, by float32) {
 	to = to[:len(from)]
 	for i, x := range from {
@@ -162,7 +161,7 @@ func addTimes(to, from []float32, by float32) {
 	}
 }
 
-// addFull adds a whole difference.
+// addFull adds a full-rank difference.
 func (o *Overlay) addFull(v []float32, use int, d Full, strength float32, at, n, width int64) error {
 	from, to := max(d.First, at), min(d.First+d.Rows, at+n)
 	if from >= to {
@@ -179,8 +178,7 @@ func (o *Overlay) addFull(v []float32, use int, d Full, strength float32, at, n,
 	return nil
 }
 
-// Float32s is a weight of the model with its LoRAs, expanded; for tests and for
-// comparison with other implementations.
+// Float32s returns a computed weight as float32. It serves tests and comparisons with other implementations.
 func (o *Overlay) Float32s(name string) ([]float32, tensor.Shape, error) {
 	t, ok := o.Lookup(madePrefix + name)
 	if !ok {

@@ -12,14 +12,14 @@ import (
 	"github.com/distorch/distorch/model/graph"
 )
 
-// rows is a stretch of a layer's rows and the weight's rows that they are.
+// rows maps a range of a layer's rows, starting at from, to a weight's rows, starting at first.
 type rows struct {
 	weight      string
 	first, from int64
 	count       int64
 }
 
-// model is what names of a file may mean.
+// model resolves the layer names of a file to the weights of one model.
 type model struct {
 	layout
 	layers map[string][]rows // by dotted name: of a layer without ".weight", or of another weight's whole name
@@ -65,8 +65,8 @@ func (m *model) addDiffusers(sources map[string]arch.Source) {
 	}
 }
 
-// addNorm adds what else files call a norm: weight since February 2026, as
-// ComfyUI does, and scale before.
+// addNorm adds the aliases of a norm's weight. Files call it "weight" since February 2026, as ComfyUI does, and
+// "scale" before that.
 func (m *model) addNorm(name string) {
 	s := m.shapes[name]
 	for _, ending := range []string{"_norm.scale", "_norm.weight"} {
@@ -82,7 +82,7 @@ func (m *model) addNorm(name string) {
 	}
 }
 
-// addParts adds layers that are rows of a weight.
+// addParts adds the layers that are a range of a weight's rows.
 func (m *model) addParts(parts map[string]arch.Slice) {
 	for _, layer := range slices.Sorted(maps.Keys(parts)) {
 		part := parts[layer]
@@ -93,7 +93,7 @@ func (m *model) addParts(parts map[string]arch.Slice) {
 	}
 }
 
-// add adds what a layer's name means, once where two kinds of names are the same.
+// add maps a layer name to r. It ignores duplicates, which occur when two naming schemes agree.
 func (m *model) add(layer string, r rows) {
 	if !slices.Contains(m.layers[layer], r) {
 		m.layers[layer] = append(m.layers[layer], r)
@@ -101,8 +101,8 @@ func (m *model) add(layer string, r rows) {
 	m.flat[strings.ReplaceAll(layer, ".", "_")] = layer
 }
 
-// flatPrefixes stand in front of a layer's name with underscores, prefixes, of
-// which there may be several, in front of one with points.
+// flatPrefixes precede a layer name written with underscores. A dotted name is preceded by any number of prefixes
+// instead.
 func flatPrefixes() []string { return []string{"lora_unet_", "lycoris_", "lora_transformer_"} }
 
 func prefixes() []string {
@@ -142,8 +142,8 @@ func (m *model) find(layer string) []rows {
 	}
 }
 
-// precedence orders the names of one weight: of two in a file ComfyUI takes the
-// one that its list of names has last.
+// precedence ranks the names of one weight. If a file has two of them, ComfyUI uses the one that comes last in its
+// list of names.
 func precedence(layer string) int {
 	for i, prefix := range []string{"lora_unet_", "diffusion_model.", "transformer.", "lycoris_", "lora_transformer_"} {
 		if strings.HasPrefix(layer, prefix) {
@@ -153,7 +153,7 @@ func precedence(layer string) int {
 	return 5
 }
 
-// textEncoder says whether a layer is one of a text encoder.
+// textEncoder reports whether a layer belongs to a text encoder.
 func textEncoder(layer string) bool {
 	for _, prefix := range []string{"lora_te", "text_encoder", "clip_l.", "clip_g.", "t5xxl.", "te1.", "te2.", "bundle_emb."} {
 		if strings.HasPrefix(layer, prefix) {

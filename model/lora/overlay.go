@@ -20,33 +20,29 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// madePart is the part of an Overlay in which its own tensors lie: none of the
-// checkpoint's.
+// madePart is the part number of an Overlay's computed tensors. No checkpoint has that many parts.
 const madePart = 1 << 30
 
-// madePrefix is in front of the names of an Overlay's own tensors, which thus
-// are none of the checkpoint's.
+// madePrefix starts the names of an Overlay's computed tensors, so that they cannot collide with the checkpoint's.
 const madePrefix = "lora:"
 
-// Overlay is a checkpoint with LoRAs: its own tensors stand beside the
-// checkpoint's and are computed when they are read, a few rows at a time. It
-// owns the LoRA files, not the checkpoint. Reads may run at the same time.
+// Overlay presents a checkpoint with LoRAs as one checkpoint. Its additional tensors are computed on reading, a
+// few rows at a time. It owns the LoRA files but not the checkpoint. It is safe for concurrent reads.
 type Overlay struct {
 	checkpoint.File
 	source func(string) arch.Source
 	model  *Model
-	files  []checkpoint.File // of the uses
+	files  []checkpoint.File // one for each use
 	alphas []map[string]float32
-	made   []checkpoint.Tensor // in the order of their offsets
+	made   []checkpoint.Tensor // sorted by offset
 	index  map[string]int      // by weight name
-	owns   bool                // the checkpoint too
-	// lengths are DoRA's, of all overlays of one model.
+	owns   bool                // Close also closes the checkpoint
+	// lengths caches DoRA's norms. All overlays of one model share it.
 	lengths *lengths
 }
 
-// NewOverlay puts a model's LoRAs, whose files stand in the order of its uses,
-// on a checkpoint; source says where the checkpoint has the base's weights. It
-// reads every alpha.
+// NewOverlay returns base with the LoRAs of m. The files must be in the order of m.Uses. source locates the base
+// weights in the checkpoint. NewOverlay reads every alpha.
 func NewOverlay(base checkpoint.File, source func(string) arch.Source, m *Model, files []checkpoint.File) (*Overlay, error) {
 	o := &Overlay{File: base, source: source, model: m, files: files, index: map[string]int{}, lengths: &lengths{known: map[lengthOf]func() ([]float32, error){}}}
 	if len(files) != len(m.Uses) {
@@ -102,7 +98,7 @@ func readAlphas(f checkpoint.File, p *Patch) (map[string]float32, error) {
 	return out, nil
 }
 
-// Source says where a weight of the model with LoRAs comes from.
+// Source returns the location of a weight of the model with LoRAs.
 func (o *Overlay) Source(name string) arch.Source {
 	if _, ok := o.index[name]; ok {
 		return arch.Source{Slices: []arch.Slice{{Tensor: madePrefix + name}}}
@@ -120,7 +116,7 @@ func (o *Overlay) Lookup(name string) (checkpoint.Tensor, bool) {
 	return o.File.Lookup(name)
 }
 
-// Tensors are the checkpoint's and behind them the overlay's own.
+// Tensors returns the checkpoint's tensors followed by the computed ones.
 func (o *Overlay) Tensors() []checkpoint.Tensor {
 	return append(slices.Clone(o.File.Tensors()), o.made...)
 }
@@ -158,8 +154,7 @@ func (o *Overlay) ReadPart(dst []byte, part int, offset int64) error {
 	return nil
 }
 
-// Reopen opens checkpoint and LoRA files once more: an overlay that owns all of
-// them.
+// Reopen opens the checkpoint and the LoRA files again. The new overlay owns all of them.
 func (o *Overlay) Reopen() (checkpoint.File, error) {
 	base, err := o.File.Reopen()
 	if err != nil {
@@ -177,8 +172,7 @@ func (o *Overlay) Reopen() (checkpoint.File, error) {
 	return &again, nil
 }
 
-// Close closes the LoRA files; the checkpoint stays open unless it was opened by
-// Reopen.
+// Close closes the LoRA files. It closes the checkpoint only if Reopen opened it.
 func (o *Overlay) Close() error {
 	var errs []error
 	if o.owns {
@@ -190,11 +184,10 @@ func (o *Overlay) Close() error {
 	return errors.Join(errs...)
 }
 
-// stretchRows bounds the values that one worker holds at a time.
+// stretchValues limits the number of values that one worker holds at a time.
 const stretchValues = 1 << 18
 
-// fill computes the bytes of a made weight from offset on, its rows spread over
-// the processors.
+// fill computes the bytes of a computed weight, starting at offset. It processes the rows in parallel.
 func (o *Overlay) fill(dst []byte, name string, m Made, offset int64) error {
 	width := rowWidth(m.Shape)
 	if m.kind == madeMerged || m.kind == madeDifference {
@@ -216,7 +209,7 @@ func (o *Overlay) fill(dst []byte, name string, m Made, offset int64) error {
 			if err := encode(raw, v, m.DType); err != nil {
 				return err
 			}
-			// The stretch lies at (at-first)·row in the bytes from the first row on.
+			// dst may start inside the first row.
 			begin := at*row - offset
 			if begin < 0 {
 				raw, begin = raw[-begin:], 0
@@ -228,7 +221,7 @@ func (o *Overlay) fill(dst []byte, name string, m Made, offset int64) error {
 	return g.Wait()
 }
 
-// encode rounds once to one of the dtypes that made weights have.
+// encode rounds v once to d, which must be F32, BF16 or F16.
 func encode(dst []byte, v []float32, d tensor.DType) error {
 	switch d {
 	case tensor.F32:
@@ -245,7 +238,7 @@ func encode(dst []byte, v []float32, d tensor.DType) error {
 	return nil
 }
 
-// rows computes n rows of a made weight.
+// rows computes n rows of a computed weight.
 func (o *Overlay) rows(v []float32, name string, m Made, at, n, width int64) error {
 	switch m.kind {
 	case madeDown:

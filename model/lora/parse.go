@@ -13,25 +13,27 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Architecture is what records of LoRA files have in the place of a model's.
+// Architecture is the architecture name in the records of LoRA files.
 const Architecture = "lora"
 
-// Tensor is what a file's header says of one tensor.
+// Tensor is a tensor's entry in a file header.
 type Tensor struct {
 	Name  string
 	DType tensor.DType
 	Shape tensor.Shape
 }
 
-// Role is what a tensor is to the layer that its name begins with.
+// Role is the function of a tensor within its layer.
 type Role string
 
-// The roles that are understood. A pair Up [n,r], Down [r,k] means a difference
-// Alpha/r·Up·Down, Diff and DiffBias one of the weight's or bias's shape; Set
-// replaces a weight whatever the strength; Reshape announces a larger weight.
-// LoHa has two pairs whose products are multiplied element by element, LoKr two
-// matrices, or pairs for them, whose Kronecker product is the difference.
-// Magnitude is DoRA's, beside any of these.
+// The supported roles:
+//   - Up [n,r] and Down [r,k] form the difference Alpha/r·Up·Down.
+//   - Diff and DiffBias are differences with the shape of the weight and the bias.
+//   - Set replaces a weight regardless of the strength.
+//   - Reshape declares a larger weight.
+//   - LoHa has two pairs whose products are multiplied element by element.
+//   - LoKr has two matrices, or a pair for each. Their Kronecker product is the difference.
+//   - Magnitude belongs to DoRA and may accompany any of these.
 const (
 	Down      Role = "down"
 	Up        Role = "up"
@@ -55,30 +57,30 @@ const (
 	unreadMagnitude Role = "lora_magnitude_vector" // PEFT's, which ComfyUI does not read
 )
 
-// Change is what a file has for one layer.
+// Change holds a file's tensors for one layer.
 type Change struct {
 	Layer   string // as in the file, its prefix included
 	Tensors map[Role]Tensor
-	// Kind is what the layer is changed by, when that is not supported: "OFT".
+	// Kind names the method if it is unsupported, such as "OFT".
 	Kind string
-	Keys []string // all of its tensors, in order of name
-	// own says that a tensor's name ends in what its author chose.
+	Keys []string // names of all its tensors, sorted
+	// own is set if a tensor's name has a non-standard ending.
 	own bool
 }
 
 // File is a parsed header.
 type File struct {
-	Changes []Change // in order of the layer's name
-	Style   string   // the key style, for people: "kohya", "diffusers", "ComfyUI", "BFL", "client"
-	Rank    int64    // the largest
-	Loose   []Tensor // tensors whose names end as no difference does, or that no patch has
+	Changes []Change // sorted by layer name
+	Style   string   // the key style, for display: "kohya", "diffusers", "ComfyUI", "BFL", "client"
+	Rank    int64    // the largest rank
+	Loose   []Tensor // tensors with an unknown ending, or that belong to no patch
 	// Patches are set instead of Changes for a file that lists them.
 	Patches []WeightPatch
-	// Unread is an alpha that the metadata alone has, which is not applied.
+	// Unread is the alpha in the file's metadata. It is not applied.
 	Unread Scale
 }
 
-// Bounds on a header, which a reader has bounded already.
+// Limits on a header. The file reader has already limited its size.
 const (
 	maxTensors = 100_000
 	maxRank    = 1 << 13
@@ -87,12 +89,12 @@ const (
 type ending struct {
 	text string
 	role Role
-	kind string // of what is not supported
-	own  bool   // chosen by an author
+	kind string // name of an unsupported method
+	own  bool   // non-standard
 }
 
-// endings are what names of differences end in, longest first where one ends
-// another (ComfyUI comfy/weight_adapter, comfy/lora.py; lycoris).
+// endings returns the known suffixes of tensor names. If one is a suffix of another, the longer comes first
+// (ComfyUI comfy/weight_adapter, comfy/lora.py; lycoris).
 func endings() []ending {
 	return []ending{
 		{text: ".lora_up.weight", role: Up}, {text: ".lora_down.weight", role: Down},
@@ -119,8 +121,7 @@ func endings() []ending {
 	}
 }
 
-// Looks says whether names are those of a LoRA file: one in them ends as a
-// difference does.
+// Looks reports whether names belong to a LoRA file: at least one has the suffix of a weight difference.
 func Looks(names []string) bool {
 	all := endings()
 	return slices.ContainsFunc(names, func(name string) bool {
@@ -129,9 +130,9 @@ func Looks(names []string) bool {
 	})
 }
 
-// cut takes a known ending off a name; its text is empty where there is none.
+// cut splits a known suffix off name. e.text is empty if there is none.
 func cut(all []ending, name string) (layer string, e ending) {
-	// XLabs' and USO's pairs end in up and down alone.
+	// Pairs from XLabs and USO end in a bare "up" and "down".
 	for text, role := range map[string]Role{".up.weight": Up, ".down.weight": Down} {
 		if layer, ok := strings.CutSuffix(name, text); ok && processor(layer) != "" {
 			return layer, ending{text: text, role: role, own: true}
@@ -142,7 +143,7 @@ func cut(all []ending, name string) (layer string, e ending) {
 			return layer, e
 		}
 	}
-	// PEFT's may end in the name that its user gave the adapter.
+	// PEFT names may end in a user-defined adapter name.
 	rest, ok := strings.CutSuffix(name, ".weight")
 	at := strings.LastIndexByte(rest, '.')
 	if !ok || at < 1 {
@@ -156,8 +157,8 @@ func cut(all []ending, name string) (layer string, e ending) {
 	return name, ending{}
 }
 
-// processor is the layer that XLabs and USO call "block.processor.qkv_lora1",
-// or "" (ComfyUI comfy/lora_convert.py).
+// processor translates an XLabs or USO name such as "block.processor.qkv_lora1" to the layer's name. It returns ""
+// for other names (ComfyUI comfy/lora_convert.py).
 func processor(layer string) string {
 	block, name, ok := strings.Cut(layer, ".processor.")
 	if !ok {
@@ -174,8 +175,8 @@ func processor(layer string) string {
 	return block + "." + to
 }
 
-// Parse groups the tensors of a header by the layer that they change. The error
-// says why the file is no LoRA.
+// Parse groups the tensors of a header by the layer that they change. It returns an error if the file is not a
+// LoRA.
 func Parse(tensors []Tensor) (*File, error) {
 	if len(tensors) > maxTensors {
 		return nil, fmt.Errorf("%d tensors, at most %d", len(tensors), maxTensors)
@@ -236,5 +237,5 @@ func (f *File) style() string {
 	return "BFL"
 }
 
-// ranked are the roles whose rows are a rank.
+// ranked returns the roles whose number of rows is a rank.
 func ranked() []Role { return []Role{Down, HadaDown1, HadaDown2, KronDown1, KronDown2} }

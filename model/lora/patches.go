@@ -16,20 +16,19 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// PatchesKey is the key of a file's metadata that lists its patches: such a file
-// is what a client sends, one LoRA loader's patches as ComfyUI has them.
+// PatchesKey is the metadata key that lists a file's patches. A client sends such a file with the patches of one
+// ComfyUI LoRA loader.
 const PatchesKey = "distorch_lora"
 
-// maxPatches bounds the text of the list, maxStretches the patches of one weight,
-// of which each adds to the model's graph.
+// maxPatches limits the list's length in bytes. maxStretches limits the patches of one weight, because each adds
+// nodes to the graph.
 const (
 	maxPatches   = 16 << 20
 	maxStretches = 64
 )
 
-// The kinds of a patch. The tensors of the last two, and of each the magnitudes
-// of DoRA, are known by what stands behind the last point of their names: the
-// ending that LoRA files have for them.
+// The kinds of patch. LoHa and LoKr tensors and DoRA magnitudes are identified by the last component of their
+// names, as in LoRA files.
 const (
 	patchLoRA = "lora" // tensors up [n,r] and down [r,k], maybe dora_scale
 	patchDiff = "diff" // one tensor of the shape of the weight's rows
@@ -38,30 +37,29 @@ const (
 	patchLoKr = "lokr" // lokr_w1 and so on
 )
 
-// swapScaleShift is the one function of a patch that is known: the halves of a
-// modulation's rows change places (ComfyUI comfy/utils.py, flux_to_diffusers).
+// swapScaleShift is the only supported patch function. It swaps the halves of a modulation's rows (ComfyUI
+// comfy/utils.py, flux_to_diffusers).
 const swapScaleShift = "swap_scale_shift"
 
-// WeightPatch is what a file of patches has for one weight.
+// WeightPatch is one entry in a file's list of patches.
 type WeightPatch struct {
 	Key      string // the weight, under ComfyUI's name without "diffusion_model."
 	Kind     string
-	Offset   *[3]int64 // dimension, first, count of what is changed; nil: all
-	Function string    // what the difference goes through; "": nothing
-	Alpha    *float32  // nil: a factor of 1
+	Offset   *[3]int64 // dimension, first index and count of the changed range, or nil for the whole weight
+	Function string    // function applied to the difference, or ""
+	Alpha    *float32  // nil means a factor of 1
 	Tensors  []Tensor
 	// Reshape is the shape to which a pair pads the weight with zeros. It is nil
 	// for a weight that keeps its shape.
 	Reshape tensor.Shape
-	// Foreign is a property that is not known, of which nothing can be said.
+	// Foreign lists the entry's unknown properties. Match refuses such a patch.
 	Foreign string
 }
 
-// keys are how a patch is named to people.
+// keys returns the patch's name for messages.
 func (p *WeightPatch) keys() []string { return []string{p.Key} }
 
-// Read is Parse for a file of any kind: its metadata says whether it lists
-// patches.
+// Read calls ParsePatches if the metadata lists patches, and Parse otherwise.
 func Read(tensors []Tensor, metadata map[string]string) (*File, error) {
 	if text, ok := metadata[PatchesKey]; ok {
 		return ParsePatches(text, tensors)
@@ -73,9 +71,8 @@ func Read(tensors []Tensor, metadata map[string]string) (*File, error) {
 	return f, err
 }
 
-// ParsePatches reads the list of patches of a file with these tensors: JSON, a
-// list of objects with key, type, offset, function, alpha, reshape and tensors.
-// What a patch means to a model is Match's to say.
+// ParsePatches parses the list of patches of a file with the given tensors. The text is a JSON list of objects
+// with key, type, offset, function, alpha, reshape and tensors. Match checks the patches against a model.
 func ParsePatches(text string, tensors []Tensor) (*File, error) {
 	switch {
 	case len(text) > maxPatches:
@@ -175,8 +172,8 @@ func readPatch(fields map[string]json.RawMessage, known map[string]Tensor) (p We
 	return p, nil
 }
 
-// matchPatches says what a file of patches changes. A client's model has the
-// weights that it patches, so what does not fit is refused, not listed.
+// matchPatches adds the changes of a file of patches to out. The client's model has every weight that it patches,
+// so a patch that does not fit is refused instead of listed as unused.
 func (m *model) matchPatches(f *File, out *Patch) {
 	refuse := func(keys []string, format string, args ...any) {
 		out.Refused = append(out.Refused, Note{keys, fmt.Sprintf(format, args...)})
@@ -212,7 +209,7 @@ func (m *model) matchPatches(f *File, out *Patch) {
 	slices.SortStableFunc(out.Refused, func(a, b Note) int { return cmp.Compare(a.Keys[0], b.Keys[0]) })
 }
 
-// change is a patch as a layer of a file has it.
+// change converts the patch to the form that Parse gives a layer.
 func (p *WeightPatch) change() (*Change, error) {
 	c := &Change{Layer: p.Key, Tensors: map[Role]Tensor{}}
 	rest := p.Tensors
@@ -317,8 +314,7 @@ func (m *model) patchWhole(p *WeightPatch, to []rows, out *Patch) error {
 	return nil
 }
 
-// patchedRows are the rows of a weight that a patch changes, and which of the
-// difference's they are.
+// patchedRows returns the rows of a weight that p changes, mapped to the rows of the difference.
 func patchedRows(p *WeightPatch, weight string, shape tensor.Shape) ([]rows, error) {
 	all := rows{weight: weight, count: shape[0]}
 	if o := p.Offset; o != nil {

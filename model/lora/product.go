@@ -12,17 +12,17 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Form is how a difference is made of matrices.
+// Form is the way in which matrices combine into a difference.
 type Form string
 
 // The forms (ComfyUI comfy/weight_adapter; LyCORIS).
 const (
-	FormPair Form = "LoRA" // A; with a magnitude, for without one it is a Pair
+	FormPair Form = "LoRA" // A with a magnitude. Without one it is a Pair.
 	FormLoHa Form = "LoHa" // A∘B, element by element
 	FormLoKr Form = "LoKr" // A⊗B, the Kronecker product
 )
 
-// Factor is a matrix, or the product of two: then it has a Down.
+// Factor is the matrix Up, or the product Up·Down if Down has a name.
 type Factor struct{ Up, Down Tensor }
 
 func (f Factor) pair() bool { return f.Down.Name != "" }
@@ -34,36 +34,33 @@ func (f Factor) shape() (n, k int64) {
 	return f.Up.Shape[0], f.Up.Shape[1]
 }
 
-// Product is a difference that is made of several matrices: rows First to
-// First+Rows of a weight.
+// Product is a difference that is computed from several matrices. It changes rows First to First+Rows of a weight.
 type Product struct {
 	Form Form
 	A, B Factor
-	// Magnitude is DoRA's: the lengths that the rows [n,1] or columns [1,k] of the
-	// changed weight are brought to; without a name there is none.
+	// Magnitude holds DoRA's target norms for the rows [n,1] or columns [1,k] of the changed weight. Its name is
+	// empty without DoRA.
 	Magnitude Tensor
-	Alpha     string   // as a Pair's
-	Given     *float32 // as a Pair's
-	Over      int64    // the rank that alpha is divided by; 0: alpha does not count
+	Alpha     string   // see Pair
+	Given     *float32 // see Pair
+	Over      int64    // the rank that divides alpha, or 0 to ignore alpha
 	K         int64    // columns of the weight
 	First     int64
 	Rows      int64
-	parts     []rows // which of the difference's rows the weight's are
+	parts     []rows // maps the difference's rows to the weight's
 }
 
 func (p *Product) dora() bool { return p.Magnitude.Name != "" }
 
-// byRows says of DoRA whether the rows are brought to a length, not the columns.
+// byRows reports whether DoRA normalises rows instead of columns.
 func (p *Product) byRows() bool { return p.Magnitude.Shape[0] == p.Rows }
 
-// kronecker says whether a linear can be changed by the two factors of LoKr as
-// they are, without their product.
+// kronecker reports whether the two LoKr factors can be applied to a linear without forming their product.
 func (p *Product) kronecker() bool {
 	return p.Form == FormLoKr && !p.dora() && len(p.parts) == 1 && p.parts[0].from == 0
 }
 
-// product is a layer's difference by several matrices, nil where there is none,
-// with the tensors that it is made of.
+// product returns a layer's Product and the names of its tensors. It returns nil if the layer has none.
 func (m *model) product(c *Change, to []rows) (*Product, []string, error) {
 	p, err := c.factors()
 	if p == nil || err != nil {
@@ -107,7 +104,7 @@ func (m *model) product(c *Change, to []rows) (*Product, []string, error) {
 	return p, p.keys(), nil
 }
 
-// maxColumns bounds a factor before sizes are multiplied.
+// maxColumns limits a factor's size, so that products of sizes cannot overflow.
 const maxColumns = 1 << 24
 
 func (f Factor) size() (n, k int64) {
@@ -117,7 +114,7 @@ func (f Factor) size() (n, k int64) {
 	return f.shape()
 }
 
-// keys are the names of the tensors but the alpha's.
+// keys returns the names of the tensors, except alpha.
 func (p *Product) keys() (all []string) {
 	for _, t := range []Tensor{p.A.Up, p.A.Down, p.B.Up, p.B.Down, p.Magnitude} {
 		if t.Name != "" {
@@ -127,7 +124,8 @@ func (p *Product) keys() (all []string) {
 	return all
 }
 
-// factors reads what form a layer's tensors have: nil for a plain pair or none.
+// factors returns the Product that a layer's tensors form. It returns nil for a plain pair or a layer without
+// factors.
 func (c *Change) factors() (p *Product, err error) {
 	has := func(roles ...Role) bool {
 		for _, r := range roles {
@@ -171,7 +169,7 @@ func (c *Change) factors() (p *Product, err error) {
 	return p, nil
 }
 
-// factor is a whole matrix, or the pair in its place.
+// factor returns the matrix with the role whole, or else the pair of up and down.
 func (c *Change) factor(whole, up, down Role) (Factor, error) {
 	if t, ok := c.Tensors[whole]; ok {
 		t = matrix(t)
@@ -215,8 +213,7 @@ func (o *Overlay) factor(use int, f Factor, first, n int64) ([]float32, error) {
 	return out, nil
 }
 
-// difference is rows of a weight's difference, from row at of the weight on,
-// alpha not counted.
+// difference returns n rows of p's difference, starting at row at of the weight. Alpha is not applied.
 func (o *Overlay) difference(use int, p *Product, at, n int64) ([]float32, error) {
 	out := make([]float32, n*p.K)
 	for _, r := range p.parts {
@@ -231,7 +228,7 @@ func (o *Overlay) difference(use int, p *Product, at, n int64) ([]float32, error
 	return out, nil
 }
 
-// product computes n of the difference's own rows.
+// product computes n rows of the difference. first counts the difference's rows.
 func (o *Overlay) product(out []float32, use int, p *Product, first, n int64) error {
 	if p.Form == FormLoKr {
 		return o.kronecker(out, use, p, first, n)
@@ -251,8 +248,8 @@ func (o *Overlay) product(out []float32, use int, p *Product, first, n int64) er
 	return err
 }
 
-// kronecker computes rows of A⊗B: row i is A's row i/n with every element times
-// B's row i mod n, n being B's rows.
+// kronecker computes rows of A⊗B. With n rows in B, row i is the Kronecker product of A's row i/n and B's row i
+// mod n.
 func (o *Overlay) kronecker(out []float32, use int, p *Product, first, count int64) error {
 	_, ka := p.A.shape()
 	nb, kb := p.B.shape()
@@ -261,7 +258,7 @@ func (o *Overlay) kronecker(out []float32, use int, p *Product, first, count int
 	if err != nil {
 		return err
 	}
-	from, rows := int64(0), nb // all of B's rows, or those that are wanted
+	from, rows := int64(0), nb // all rows of B, unless the range does not wrap around
 	if first%nb+count <= nb {
 		from, rows = first%nb, count
 	}
@@ -282,7 +279,7 @@ func (o *Overlay) kronecker(out []float32, use int, p *Product, first, count int
 	return nil
 }
 
-// factorOf is what a product is multiplied by besides its strength.
+// factorOf returns p's scale without the strength: alpha/rank, or 1.
 func (o *Overlay) factorOf(use int, p *Product) float32 {
 	switch {
 	case p.Over == 0:
@@ -295,8 +292,7 @@ func (o *Overlay) factorOf(use int, p *Product) float32 {
 	return o.alphas[use][p.Alpha] / float32(p.Over)
 }
 
-// whole is rows of the difference that a product makes at strength 1, counted
-// from its first.
+// whole returns n rows of p's difference at strength 1. first is relative to p.First.
 func (o *Overlay) whole(use int, weight string, p *Product, first, n int64) ([]float32, error) {
 	at, by := p.First+first, o.factorOf(use, p)
 	if !p.dora() {

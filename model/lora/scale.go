@@ -12,17 +12,16 @@ import (
 	"strings"
 )
 
-// Scale is an alpha and the rank that it is meant for, as a file's metadata has
-// them where no tensor does. ComfyUI does not read it, so it is not applied but
-// told, with the strength that does the same.
+// Scale is an alpha and its rank from a file's metadata. ComfyUI ignores it, so distorch does too, and reports the
+// strength that has the same effect.
 type Scale struct {
 	Alpha, Rank float64
-	// Root divides alpha by the root of the rank (rsLoRA).
+	// Root divides alpha by the square root of the rank (rsLoRA).
 	Root bool
 }
 
-// Keys of a metadata that has an alpha: diffusers and SimpleTuner put the
-// component's name and a point in front; the first is JSON of such keys.
+// Metadata keys for alpha. diffusers and SimpleTuner prefix them with the component's name and a dot. adapterKey
+// holds a JSON object with the other keys.
 const (
 	adapterKey = "lora_adapter_metadata"
 	alphaKey   = "lora_alpha"
@@ -30,10 +29,10 @@ const (
 	rootKey    = "use_rslora"
 )
 
-// maxAdapter bounds the JSON that is read for two numbers.
+// maxAdapter limits the size of the JSON under adapterKey, in bytes.
 const maxAdapter = 1 << 20
 
-// ReadScale finds an alpha in a file's metadata.
+// ReadScale returns the scale in a file's metadata, or the zero Scale.
 func ReadScale(metadata map[string]string) Scale {
 	if text := metadata[adapterKey]; text != "" && len(text) <= maxAdapter {
 		var fields map[string]json.RawMessage
@@ -66,7 +65,7 @@ func (s Scale) valid() bool {
 	return s.Rank >= 1 && s.Rank <= maxRank && s.Alpha != 0 && !math.IsNaN(s.Alpha) && math.Abs(s.Alpha) <= 1e6
 }
 
-// Strength is what the file's own scale is.
+// Strength returns the strength that reproduces the scale.
 func (s Scale) Strength() float64 {
 	if s.Root {
 		return s.Alpha / math.Sqrt(s.Rank)
@@ -74,8 +73,7 @@ func (s Scale) Strength() float64 {
 	return s.Alpha / s.Rank
 }
 
-// Metadata is the scale as a file's metadata has it, which records keep; nil
-// without one.
+// Metadata returns the scale as file metadata, the form that records store. It returns nil for an invalid scale.
 func (s Scale) Metadata() map[string]string {
 	if !s.valid() {
 		return nil
@@ -85,8 +83,8 @@ func (s Scale) Metadata() map[string]string {
 	}
 }
 
-// noteScale says that the alpha of the metadata is not applied, unless it is 1
-// or the file's tensors have one.
+// noteScale adds a note that the metadata's alpha is not applied. It adds none if the scale is 1 or the tensors
+// include an alpha.
 func (f *File) noteScale(out *Patch) {
 	s := f.Unread
 	has := func(c Change) bool { _, ok := c.Tensors[Alpha]; return ok }

@@ -3,21 +3,18 @@
 
 package lora
 
-// term is a difference of rows of a weight as a pair that is added at run time:
-// down [rank, columns] and up [rows, rank].
+// term is a difference in the low-rank form that is added at run time: down [rank, columns] and up [rows, rank].
 type term interface {
 	at() group
 	rank() int64
-	// down puts rows first to first+n of it into to, whose rows have width
-	// columns.
+	// down writes rows first to first+n of the down matrix into to, which has width columns.
 	down(o *Overlay, use int, first, n, width int64, to []float32) error
-	// up puts its rows first to first+n, counted from the group's first, into to,
-	// which begins at its first column.
+	// up writes rows first to first+n of the up matrix into to. Rows count from the start of the group. to starts
+	// at the term's first column.
 	up(o *Overlay, use int, first, n, width int64, to []float32) error
 }
 
-// terms are a patch's differences of a weight but those that are added by
-// factors or element by element.
+// terms returns the differences of a weight, except those that are applied through factors or element by element.
 func (p *Patch) terms(weight string) (all []term) {
 	if p.elementwise[weight] {
 		return nil
@@ -52,7 +49,7 @@ func (p *Pair) up(o *Overlay, use int, first, n, width int64, to []float32) erro
 	return err
 }
 
-// put copies rows of k elements, times by, into rows of width.
+// put copies n rows of k elements into rows of width elements, multiplied by by.
 func put(to, from []float32, n, k, width int64, by float32) {
 	if from == nil {
 		return
@@ -66,12 +63,10 @@ func put(to, from []float32, n, k, width int64, by float32) {
 
 func (f *Full) at() group { return group{f.First, f.Rows} }
 
-// vector says whether it is a difference of a norm's scale: the norm's result
-// times it, which is a matrix with the difference on its diagonal.
+// vector reports whether f changes a norm's scale. It is then applied to the norm's result as a diagonal matrix.
 func (f *Full) vector() bool { return len(f.Tensor.Shape) == 1 }
 
-// rank is that of a pair of which one side is the difference, the other ones on
-// the diagonal.
+// rank returns the rank of the pair that consists of the difference and an identity matrix.
 func (f *Full) rank() int64 {
 	if f.vector() {
 		return f.Rows
@@ -108,19 +103,19 @@ func (f *Full) up(o *Overlay, use int, first, n, width int64, to []float32) erro
 	return err
 }
 
-// diagonal puts ones on the diagonal of rows from first on.
+// diagonal writes rows first to first+n of the identity matrix.
 func diagonal(to []float32, first, n, width int64) {
 	for i := range n {
 		to[i*width+first+i] = 1
 	}
 }
 
-// crossed is LoHa as a pair: row i·r2+j of its down is row i of the one down times
-// row j of the other, and so are the columns of its up.
+// crossed is a LoHa written as one pair. Row i·r2+j of its down matrix is the elementwise product of row i of the
+// first down and row j of the second. The columns of its up matrix are formed in the same way.
 type crossed Product
 
-// crossed is the rank of LoHa as a pair, 0 where that is no pair or no smaller
-// than the whole difference.
+// crossed returns the rank of a LoHa written as one pair. It returns 0 if p has no such form, or if that form is
+// not smaller than the full difference.
 func (p *Product) crossed() int64 {
 	if p.Form != FormLoHa || p.dora() || len(p.parts) != 1 {
 		return 0

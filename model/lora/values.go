@@ -14,8 +14,7 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// values reads rows of a tensor of a LoRA file as float32; a tensor of one
-// dimension has rows of one element.
+// values reads rows of a LoRA file's tensor as float32. A vector has rows of one element.
 func values(f checkpoint.File, name string, first, n, width int64) ([]float32, error) {
 	t, ok := f.Lookup(name)
 	if !ok {
@@ -41,7 +40,7 @@ func rowsOf(f checkpoint.File, t checkpoint.Tensor, first, n, width int64) ([]fl
 	return out, tensor.ToF32(out, raw, t.DType)
 }
 
-// number says whether an element of a dtype is read as one number.
+// number reports whether one element of d can be read as a scalar.
 func number(d tensor.DType) bool {
 	switch d {
 	case tensor.F64, tensor.F32, tensor.BF16, tensor.F16, tensor.F8E4M3, tensor.F8E5M2,
@@ -51,7 +50,7 @@ func number(d tensor.DType) bool {
 	return false
 }
 
-// readNumber reads a tensor of one number of any kind.
+// readNumber reads a scalar tensor of any numeric dtype.
 func readNumber(f checkpoint.File, name string) (float64, error) {
 	t, ok := f.Lookup(name)
 	if !ok || !number(t.DType) || t.Size != tensor.Bytes(t.DType.Size()) {
@@ -61,7 +60,7 @@ func readNumber(f checkpoint.File, name string) (float64, error) {
 	if err := f.ReadAt(raw[:t.Size], t, 0); err != nil {
 		return 0, fmt.Errorf("read tensor %s of %s: %w", plaintext.Quote(name), f.Path(), err)
 	}
-	bits := binary.LittleEndian.Uint64(raw) // what is not there is zero
+	bits := binary.LittleEndian.Uint64(raw) // the unread bytes are zero
 	switch t.DType {
 	case tensor.F64:
 		return math.Float64frombits(bits), nil
@@ -81,7 +80,7 @@ func readNumber(f checkpoint.File, name string) (float64, error) {
 	return float64(v[0]), err
 }
 
-// scale is a pair's factor: alpha/rank, or 1 without an alpha.
+// scale returns a pair's factor: alpha/rank, or 1 without an alpha.
 func (o *Overlay) scale(use int, p Pair) float32 {
 	switch {
 	case p.Given != nil:
@@ -92,8 +91,8 @@ func (o *Overlay) scale(use int, p Pair) float32 {
 	return o.alphas[use][p.Alpha] / float32(p.Rank())
 }
 
-// down computes rows of the downs of all added uses one below the other, then
-// zeros up to the rank.
+// down computes rows of the vertically stacked down matrices of all added uses. Each is padded with zeros to its
+// rank in m.
 func (o *Overlay) down(v []float32, m Made, at, n, width int64) error {
 	begin := int64(0)
 	for l, u := range o.model.Added {
@@ -112,8 +111,8 @@ func (o *Overlay) down(v []float32, m Made, at, n, width int64) error {
 	return nil
 }
 
-// up computes rows of the ups of all added uses side by side, times their
-// factors, and behind them a column for every use's difference of the bias.
+// up computes rows of the horizontally stacked up matrices of all added uses, multiplied by their factors. If
+// m.bias is set, one column per use follows with its bias difference.
 func (o *Overlay) up(v []float32, m Made, at, n, width int64) error {
 	begin := int64(0)
 	for l, u := range o.model.Added {
@@ -147,7 +146,7 @@ func (o *Overlay) up(v []float32, m Made, at, n, width int64) error {
 	return nil
 }
 
-// terms are the differences of one use that a made down or up holds.
+// terms returns the differences of one use that belong in m.
 func (o *Overlay) terms(use int, m Made) (out []term) {
 	for _, t := range o.model.Uses[use].Patch.terms(m.target) {
 		if t.at() == (group{m.first, m.count}) {
