@@ -22,23 +22,24 @@ const (
 // Chroma is the family of Chroma and Chroma1-HD.
 type Chroma struct{}
 
-// Name is "chroma".
+// Name returns "chroma".
 func (Chroma) Name() string { return chromaName }
 
-// Title is "Chroma".
+// Title returns "Chroma".
 func (Chroma) Title() string { return chromaTitle }
 
-// Params reads a ChromaModel.
+// Params parses stored hyper-parameters into a ChromaModel.
 func (Chroma) Params(values map[string]string) (arch.Params, error) {
 	return arch.ReadParams[ChromaModel](values)
 }
 
-// Smallest has one block of each kind, and the five layers that all have.
+// Smallest returns a model with one block of each kind. Its modulation network has five layers, as in all
+// published models.
 func (Chroma) Smallest() arch.Params {
 	return ChromaModel{Channels: 16, Hidden: 64, Heads: 2, MLP: 256, Context: 64, Inner: 64, Layers: 5, Double: 1, Single: 1, Axes: []int64{8, 12, 12}}
 }
 
-// Published are the sizes that all of Chroma's models have.
+// Published returns the sizes that all Chroma models have.
 func (Chroma) Published() []arch.Published {
 	return []arch.Published{{
 		Name: "chroma", Title: chromaTitle, Source: "lodestones/Chroma1-HD transformer/config.json", Branches: 2,
@@ -49,13 +50,12 @@ func (Chroma) Published() []arch.Published {
 	}}
 }
 
-// Markers are a norm of the network that makes the modulations, under its former and
-// its newer name.
+// Markers returns the old and the new name of a norm in the modulation network.
 func (Chroma) Markers() []string {
 	return []string{approximate + "norms.0.scale", approximate + "norms.0.weight"}
 }
 
-// Claims looks for that network.
+// Claims reports whether the tensors include the modulation network.
 func (Chroma) Claims(own map[string]arch.Tensor) bool {
 	return arch.Has(own, approximate)
 }
@@ -81,7 +81,7 @@ func (family Chroma) Recognise(file arch.File) (*arch.Recognised, error) {
 	return r, nil
 }
 
-// renameApproximator gives the network's norms their former names.
+// renameApproximator gives the modulation network's norms their old names.
 func renameApproximator(file arch.File, sources map[string]arch.Source) (arch.File, map[string]arch.Source) {
 	out, from := maps.Clone(file.Tensors), maps.Clone(sources)
 	if from == nil {
@@ -100,7 +100,7 @@ func renameApproximator(file arch.File, sources map[string]arch.Source) (arch.Fi
 	return file, from
 }
 
-// chromaNames are those of the tensors whose shapes tell hyper-parameters.
+// chromaNames lists the tensors whose shapes determine the hyper-parameters.
 type chromaNames struct{ img, txt, last, mlp, norm, double, single string }
 
 func (ChromaModel) underOwnNames() chromaNames {
@@ -150,8 +150,8 @@ func (family Chroma) model(file arch.File, names func(ChromaModel) chromaNames) 
 	return f, err
 }
 
-// Traits are those of FLUX.1's latents and noise levels (ComfyUI comfy/supported_models.py).
-// Guidance defaults to 0. ComfyUI's class ignores reference latents.
+// Traits returns FLUX.1's latents and noise levels (ComfyUI comfy/supported_models.py). Guidance defaults to 0.
+// ComfyUI's class ignores reference latents.
 func (f ChromaModel) Traits() arch.Traits {
 	m := f.flux()
 	m.Guidance = true
@@ -164,14 +164,13 @@ func (f ChromaModel) Traits() arch.Traits {
 	return t
 }
 
-// Names are those of diffusers, and the rows of q, k and v in a single block's first
-// linear.
+// Names returns diffusers' names, and the rows of q, k and v in a single block's first linear.
 func (f ChromaModel) Names() arch.Names {
 	return arch.Names{Diffusers: f.diffusers(), Parts: f.flux().Names().Parts}
 }
 
-// diffusers are FLUX.1's names without the modulations, and those of the network that
-// makes them (diffusers transformer_chroma.py).
+// diffusers returns FLUX.1's sources without the modulations, plus the sources of the modulation network
+// (diffusers transformer_chroma.py).
 func (f ChromaModel) diffusers() map[string]arch.Source {
 	out := f.flux().diffusers()
 	maps.DeleteFunc(out, func(name string, _ arch.Source) bool {
@@ -201,12 +200,12 @@ func (f ChromaModel) diffusers() map[string]arch.Source {
 	return out
 }
 
-// Widen refuses: no LoRA makes a layer of Chroma wider.
+// Widen returns an error, because no LoRA widens a layer of Chroma.
 func (f ChromaModel) Widen(weight string, to tensor.Shape) (arch.Params, error) {
 	return nil, arch.Unsupported("variant", "weight %s cannot become %v", arch.Quote(weight), to)
 }
 
-// Check bounds hyper-parameters that someone else wrote.
+// Check validates hyper-parameters from an untrusted source.
 func (f ChromaModel) Check() error {
 	if f.Layers < 1 || f.Layers > arch.MaxBlocks || f.Inner < 1 || f.Inner > arch.MaxWidth {
 		return errors.New("the network of its modulations is of no model")

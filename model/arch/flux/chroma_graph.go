@@ -11,55 +11,53 @@ import (
 	"github.com/distorch/distorch/model/graph"
 )
 
-// ChromaModel holds the hyper-parameters of a Chroma transformer (ComfyUI
-// comfy/ldm/chroma, diffusers transformer_chroma.py): FLUX.1's blocks, whose
-// modulations are rows that one small network makes of the noise level, the guidance
-// and the row's number.
+// ChromaModel holds the hyper-parameters of a Chroma transformer (ComfyUI comfy/ldm/chroma, diffusers
+// transformer_chroma.py). It has FLUX.1's blocks. One small network computes all their modulations, each as a row
+// from the noise level, the guidance and the row's index.
 //
-// A request brings what one of FLUX.1 does, without y.
+// Its inputs are FLUX.1's, without y.
 type ChromaModel struct {
 	Channels int64   `json:"channels"`        // of the latent
 	Hidden   int64   `json:"hidden"`          // D
 	Heads    int64   `json:"heads"`           //
 	MLP      int64   `json:"mlp"`             // width of the feed-forward layers
 	Context  int64   `json:"context"`         // width of the text features
-	Inner    int64   `json:"guidance_hidden"` // width of the network that makes the modulations
-	Layers   int64   `json:"guidance_layers"` // and its layers
+	Inner    int64   `json:"guidance_hidden"` // width of the modulation network
+	Layers   int64   `json:"guidance_layers"` // layers of the modulation network
 	Double   int64   `json:"double_blocks"`   //
 	Single   int64   `json:"single_blocks"`   //
 	Axes     []int64 `json:"axes_dim"`        // RoPE dimensions of index, row, column; they add up to the head size
 }
 
 const (
-	// modulations are the rows that the network makes, whatever the blocks take: first
-	// those of single blocks, then of double blocks for the image, for the text, and
-	// last the two of final_layer.
+	// modulations is the number of rows that the network computes, however many the blocks use. Their order is:
+	// single blocks, double blocks for the image, double blocks for the text, and two for final_layer.
 	modulations = 344
 	ofDouble    = 6 // rows of a stream in a double block
 	ofSingle    = 3
 	ofLast      = 2
-	numberWide  = 16 // embedding of the noise level, and of the guidance
-	rowWide     = 32 // and of a row's number
+	numberWide  = 16 // width of the embeddings of noise level and guidance
+	rowWide     = 32 // width of the embedding of a row's index
 	normEps     = 1e-6
 )
 
-// Arch is "chroma".
+// Arch returns "chroma".
 func (f ChromaModel) Arch() string { return chromaName }
 
-// flux is the FLUX.1 with the same blocks.
+// flux returns the FLUX.1 model with the same blocks.
 func (f ChromaModel) flux() Model {
 	return Model{Channels: f.Channels, Hidden: f.Hidden, Heads: f.Heads, MLP: f.MLP, Context: f.Context, Double: f.Double, Single: f.Single, Axes: f.Axes}
 }
 
-// used is how many modulations the blocks take.
+// used returns the number of modulation rows that the blocks use.
 func (f ChromaModel) used() int64 { return 2*ofDouble*f.Double + ofSingle*f.Single + ofLast }
 
-// chroma are the parts of FLUX.1 and those that Chroma has beside them.
+// chroma extends FLUX.1's parts with Chroma's values.
 type chroma struct {
 	parts
 	f ChromaModel
-	// The modulations of all double blocks, of all single ones and of final_layer. A
-	// block takes those in front and puts them behind the others.
+	// The modulations of all double blocks, all single blocks and final_layer. Each block uses the first rows and
+	// rotates them to the end.
 	double, single, last graph.Value
 
 	ofNumbers, ofRows, row, rows, requests graph.Constant
@@ -82,7 +80,7 @@ func (f ChromaModel) parts() chroma {
 	return c
 }
 
-// Build writes the model as a graph.
+// Build returns the model's computation graph.
 func (f ChromaModel) Build(arch.Options) *graph.Model {
 	c := f.parts()
 	return layers.Finish(&graph.Model{
@@ -111,7 +109,7 @@ func (c chroma) head() graph.Graph {
 	return b.Graph
 }
 
-// modulations are those of the double blocks, of the single ones and of final_layer.
+// modulations computes the modulations of the double blocks, the single blocks and final_layer.
 func (c chroma) modulations(b *layers.Builder, timestep, guidance layers.Val) []layers.Val {
 	batch, n, d, inner := graph.D("B"), graph.Int(modulations), graph.Int(c.Hidden), c.f.Inner
 	ofNumbers := b.Constant(c.ofNumbers)
@@ -142,8 +140,8 @@ func (c chroma) modulations(b *layers.Builder, timestep, guidance layers.Val) []
 	return []layers.Val{b.Reshape("mod_double", c.double.Shape, both), b.Reshape("mod_single", c.single.Shape, cut[0]), b.Reshape("mod_last", c.last.Shape, cut[4])}
 }
 
-// take cuts a modulation [B,D] for each name off the front of all [B,n·D], and gives all
-// with them behind.
+// take splits one modulation [B,D] per name off the front of all [B,n·D]. next is all with these modulations
+// rotated to the end.
 func (c chroma) take(b *layers.Builder, all layers.Val, names []string) (mod []layers.Val, next layers.Val) {
 	v := b.Graph.Values[all]
 	total, own := v.Shape[1].Value, int64(len(names))*c.Hidden

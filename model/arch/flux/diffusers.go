@@ -7,10 +7,10 @@ import (
 	"github.com/distorch/distorch/model/arch"
 )
 
-// diffusersTitle is what people call a file under such names.
+// diffusersTitle is the display name of a file with diffusers' names.
 const diffusersTitle = title + " (diffusers names)"
 
-// underDiffusersNames is ComfyUI's own test.
+// underDiffusersNames reports whether the tensors have diffusers' names, by ComfyUI's test.
 func underDiffusersNames(own map[string]arch.Tensor) bool {
 	if !has(own, "x_embedder.weight", "x_embedder.bias") {
 		return false
@@ -18,8 +18,7 @@ func underDiffusersNames(own map[string]arch.Tensor) bool {
 	return arch.Has(own, "single_transformer_blocks.")
 }
 
-// diffusers says where every weight of the model comes from in a file under
-// diffusers names.
+// diffusers returns the source of every weight in a file with diffusers' names.
 func (f Model) diffusers() arch.Sources {
 	d := f.Hidden
 	out := arch.StreamBlocks(d, f.headSize(), f.MLP, f.Double, f.Single)
@@ -39,7 +38,7 @@ func (f Model) diffusers() arch.Sources {
 	return out
 }
 
-// diffusersSizes reads what the names' meaning depends on.
+// diffusersSizes reads the hyper-parameters that are needed to translate diffusers' names.
 func diffusersSizes(file arch.File) (f Model, err error) {
 	rows := func(name string) (n int64) {
 		t, ok := file.Tensors[name]

@@ -22,23 +22,23 @@ const (
 // Family is FLUX.1.
 type Family struct{}
 
-// Name is "flux".
+// Name returns "flux".
 func (Family) Name() string { return name }
 
-// Title is "FLUX.1".
+// Title returns "FLUX.1".
 func (Family) Title() string { return title }
 
-// Params reads a Model.
+// Params parses stored hyper-parameters into a Model.
 func (Family) Params(values map[string]string) (arch.Params, error) {
 	return arch.ReadParams[Model](values)
 }
 
-// Smallest is a schnell of one block of each kind.
+// Smallest returns a schnell model with one block of each kind.
 func (Family) Smallest() arch.Params {
 	return Model{Channels: 16, Hidden: 64, Heads: 2, MLP: 256, Context: 64, Vector: 64, Double: 1, Single: 1, Axes: []int64{8, 12, 12}}
 }
 
-// Published are dev, whose sizes Kontext and Krea share, and schnell.
+// Published returns dev and schnell. Kontext and Krea have the sizes of dev.
 func (Family) Published() []arch.Published {
 	dev := Model{Channels: 16, Hidden: 3072, Heads: 24, MLP: 12288, Context: 4096, Vector: 768, Double: 19, Single: 38, Axes: []int64{16, 56, 56}, Guidance: true}
 	schnell := dev

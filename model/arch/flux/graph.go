@@ -11,27 +11,23 @@ import (
 	"github.com/distorch/distorch/model/graph"
 )
 
-// Model holds the hyper-parameters of a FLUX.1 transformer (BFL src/flux,
-// ComfyUI comfy/ldm/flux): double blocks over two streams, then single blocks
-// over the joined one.
+// Model holds the hyper-parameters of a FLUX.1 transformer (BFL src/flux, ComfyUI comfy/ldm/flux). Double blocks
+// process the image and text streams, then single blocks process their concatenation.
 //
-// A request brings x [B,Channels,h,w] and timestep [B] with every forward and,
-// as conditioning, context [B,S_txt,Context], y [B,Vector], guidance [B] where
-// the model takes one, and, f32 all of them:
-//   - concat [B,Concat,h,w] for models with more input channels than output
-//     ones: what stands behind x on the channel axis (Fill: the image's latent,
-//     then the mask; Control: the control latent);
-//   - ref.0 … ref.3 [B,Channels,h_k,w_k] for models without those: reference
-//     latents, placed as the word ref_method says (RefOffset, RefIndex,
-//     RefUXO);
-//   - attention_mask [B,S,S], if the word attention_mask is 1: added to the
-//     scores of the joint sequence of text, image and reference tokens. It goes
-//     with the state from stage to stage, in the compute dtype.
+// Every forward takes x [B,Channels,h,w] and timestep [B]. The conditioning is context [B,S_txt,Context], y
+// [B,Vector], guidance [B] if the model uses it, and the following. All are f32.
+//   - concat [B,Concat,h,w], for models with more input than output channels. It follows x on the channel axis.
+//     For Fill it is the image's latent and the mask, and for Control the control latent.
+//   - ref.0 … ref.3 [B,Channels,h_k,w_k], for models without concat. These reference latents are positioned by the
+//     parameter ref_method (RefOffset, RefIndex, RefUXO).
+//   - attention_mask [B,S,S], if the parameter attention_mask is 1. It is added to the scores of the joint
+//     sequence of text, image and reference tokens. It passes from stage to stage with the state, in the compute
+//     dtype.
 //
-// References and mask are empty, and cost nothing, unless a request has them.
+// References and the mask are empty and cost nothing unless a request has them.
 type Model struct {
-	Channels int64   `json:"channels"`       // of the latent that comes out, and of x
-	Concat   int64   `json:"concat"`         // further channels of the latent that goes in
+	Channels int64   `json:"channels"`       // of x and of the output latent
+	Concat   int64   `json:"concat"`         // additional input channels
 	Hidden   int64   `json:"hidden"`         // D
 	Heads    int64   `json:"heads"`          //
 	MLP      int64   `json:"mlp"`            // width of the feed-forward layers
@@ -40,40 +36,39 @@ type Model struct {
 	Double   int64   `json:"double_blocks"`  //
 	Single   int64   `json:"single_blocks"`  //
 	Axes     []int64 `json:"axes_dim"`       // RoPE dimensions of index, row, column; they add up to the head size
-	Guidance bool    `json:"guidance_embed"` // has guidance_in (dev; schnell has not)
+	Guidance bool    `json:"guidance_embed"` // has guidance_in: true for dev, false for schnell
 }
 
 const (
 	patch        = 2
 	theta        = 10000
 	timeScale    = 1000
-	pixels       = 8               // pixels per latent cell and direction
+	pixels       = 8               // pixels per latent cell in each direction
 	maskChannels = pixels * pixels // channels of Fill's mask, one for each pixel of a cell
 )
 
-// Refs is how many reference latents a request may bring.
+// Refs is the maximum number of reference latents in a request.
 const Refs = 4
 
-// How reference latents are placed (ComfyUI's ref_latents_method): the value of
-// the word ref_method.
+// The values of the parameter ref_method (ComfyUI's ref_latents_method), which positions reference latents.
 const (
-	RefOffset = iota // index 1, beside or below those before
+	RefOffset = iota // index 1, beside or below the earlier references
 	RefIndex         // index 1, 2, …, from row and column 0
-	RefUXO           // index 0, behind the image and those before, diagonally ("uno")
+	RefUXO           // index 0, diagonally after the image and the earlier references ("uno")
 )
 
-// Arch is "flux".
+// Arch returns "flux".
 func (f Model) Arch() string { return name }
 
-// headSize is that of one attention head.
+// headSize returns the width of one attention head.
 func (f Model) headSize() int64 { return f.Hidden / f.Heads }
 
-// parts are what the graphs of one model share.
+// parts holds the values and constants that the graphs of one model share.
 type parts struct {
 	Model
 	x, timestep, guidance, context, y, concat graph.Value
 	refs                                      []graph.Value
-	given, mask                               graph.Value // the attention mask as it comes and as blocks take it
+	given, mask                               graph.Value // the attention mask as an input, and in the compute dtype
 	img, txt, joint, vec                      graph.Value
 	cos, sin, freqs                           graph.Constant
 	fused                                     bool // gate·y is not rounded before it is added
@@ -117,7 +112,7 @@ func (f Model) shared() parts {
 	}
 }
 
-// Build writes the model as a graph.
+// Build returns the model's computation graph.
 func (f Model) Build(o arch.Options) *graph.Model {
 	p := f.shared()
 	guidance := f.Guidance && !o.OmitGuidance
@@ -145,8 +140,8 @@ func (f Model) Build(o arch.Options) *graph.Model {
 	})
 }
 
-// head makes img, txt and vec. The timestep stays float32 until after its
-// sinusoid; every other input is cast first, guidance before it is scaled.
+// head computes img, txt and vec. The timestep stays float32 until after its sinusoid. Every other input is cast
+// first, and guidance is cast before it is scaled.
 func (p parts) head(guidance bool) graph.Graph {
 	b := &layers.Builder{}
 	x, timestep, context, y := b.Input(p.x), b.Input(p.timestep), b.Input(p.context), b.Input(p.y)
@@ -175,8 +170,8 @@ func (p parts) head(guidance bool) graph.Graph {
 	return b.Graph
 }
 
-// tokens are the patches of x, with what is to stand behind its channels, and
-// behind them those of the references, each of which is padded by itself.
+// tokens returns the patches of x with its concat channels, followed by the patches of the references. Each
+// reference is padded separately.
 func (p parts) tokens(b *layers.Builder, x layers.Val) layers.Val {
 	channels := p.Channels + p.Concat
 	patches := func(name string, n graph.Expr, x layers.Val) layers.Val {
@@ -198,7 +193,7 @@ func (p parts) tokens(b *layers.Builder, x layers.Val) layers.Val {
 	return b.Concat("tokens", 1, graph.D("S_img"), all...)
 }
 
-// stream is one stream of a double block between its two halves.
+// stream holds one stream's values between a double block's attention and feed-forward halves.
 type stream struct {
 	name    string
 	tokens  graph.Expr
@@ -219,13 +214,12 @@ func (p parts) doubleBlock() graph.Graph {
 	return b.Graph
 }
 
-// doubleChunks are the parts of a stream's modulation in a double block.
+// doubleChunks names the parts of a stream's modulation in a double block.
 func doubleChunks() []string {
 	return []string{"shift1", "scale1", "gate1", "shift2", "scale2", "gate2"}
 }
 
-// bothStreams is a double block by the modulation that each stream has: img and txt
-// behind it.
+// bothStreams builds a double block with the modulations from mod. It returns the new img and txt.
 func (p parts) bothStreams(b *layers.Builder, img, txt, cos, sin, mask layers.Val, mod func(stream string) []layers.Val) []layers.Val {
 	streams := []*stream{{name: "txt", tokens: graph.D("S_txt"), x: txt}, {name: "img", tokens: graph.D("S_img"), x: img}}
 	for _, s := range streams {
@@ -285,10 +279,10 @@ func (p parts) singleBlock() graph.Graph {
 	return b.Graph
 }
 
-// singleChunks are the parts of a single block's modulation.
+// singleChunks names the parts of a single block's modulation.
 func singleChunks() []string { return []string{"shift", "scale", "gate"} }
 
-// oneStream is a single block by its modulation.
+// oneStream builds a single block with the modulation mod.
 func (p parts) oneStream(b *layers.Builder, x, cos, sin, mask layers.Val, mod []layers.Val) layers.Val {
 	const weights = "single_blocks.{i}."
 	u := b.Linear("linear1", weights+"linear1", 3*p.Hidden+p.MLP, p.Hidden, b.Modulated("joint_mod", x, mod[1], mod[0]))
@@ -304,8 +298,7 @@ func (p parts) oneStream(b *layers.Builder, x, cos, sin, mask layers.Val, mod []
 	return out
 }
 
-// tail takes the image tokens through final_layer, leaves the references'
-// behind and goes back to the latent.
+// tail runs final_layer on the image tokens, drops the references' tokens and returns to the latent's shape.
 func (p parts) tail() graph.Graph {
 	b := &layers.Builder{}
 	x, vec := b.Input(p.joint), b.Input(p.vec)
@@ -315,12 +308,12 @@ func (p parts) tail() graph.Graph {
 	return b.Graph
 }
 
-// ofImage are the tokens of x behind the text's.
+// ofImage returns the tokens of x that follow the text.
 func (p parts) ofImage(b *layers.Builder, x layers.Val) layers.Val {
 	return b.Split(x, 1, []string{"txt", "img"}, graph.D("S_txt"), graph.D("S_img"))[1]
 }
 
-// finish is final_layer by its modulation, and the output.
+// finish builds final_layer with the modulation mod, and the output.
 func (p parts) finish(b *layers.Builder, img layers.Val, mod []layers.Val) {
 	features := p.Channels * patch * patch
 	tokens := b.Linear("final_layer", "final_layer.linear", features, p.Hidden, b.Modulated("img_mod", img, mod[1], mod[0]))

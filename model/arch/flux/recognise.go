@@ -12,19 +12,19 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Markers are a norm of the first block under BFL's, newer and diffusers names.
+// Markers returns a norm of the first block under BFL's name, the newer name and diffusers' name.
 func (Family) Markers() []string {
 	const norm = "double_blocks.0.img_attn.norm.key_norm."
 	return []string{norm + "scale", norm + "weight", "single_transformer_blocks.0.attn.norm_k.weight"}
 }
 
-// has says whether there is a tensor of one of these names.
+// has reports whether own contains any of the names.
 func has(own map[string]arch.Tensor, names ...string) bool {
 	return slices.ContainsFunc(names, func(name string) bool { _, ok := own[name]; return ok })
 }
 
-// Claims is ComfyUI's own test, without what marks the family's relatives. A
-// weight may lie under another name, quantised.
+// Claims applies ComfyUI's test and excludes related families. It also looks at biases, because a quantised weight
+// may have another name.
 func (family Family) Claims(own map[string]arch.Tensor) bool {
 	if !(has(own, "img_in.weight", "img_in.bias") && has(own, family.Markers()[:2]...)) && !underDiffusersNames(own) {
 		return false
@@ -37,7 +37,7 @@ func (family Family) Claims(own map[string]arch.Tensor) bool {
 	return true
 }
 
-// relative marks Chroma, HunyuanVideo, FLUX.2 and ControlNets.
+// relative reports whether a tensor name identifies Chroma, HunyuanVideo, FLUX.2 or a ControlNet.
 func relative(name string) bool {
 	for _, prefix := range []string{
 		"distilled_guidance_layer.", "txt_in.individual_token_refiner.", "double_stream_modulation_img.", "controlnet_blocks.", "controlnet_x_embedder.",
@@ -66,8 +66,8 @@ func (family Family) Recognise(file arch.File) (*arch.Recognised, error) {
 	return r, nil
 }
 
-// refuseRelatives refuses by name the models that have FLUX.1's markers and that
-// ComfyUI builds otherwise (comfy/model_detection.py).
+// refuseRelatives returns an error that names the model, if it has FLUX.1's markers but ComfyUI builds it
+// differently (comfy/model_detection.py).
 func refuseRelatives(file arch.File) error {
 	const longCatText = 3584
 	if s := file.Tensors["txt_in.weight"].Shape; len(s) == 2 && s[1] == longCatText && !arch.Has(file.Tensors, "vector_in.") {
@@ -109,8 +109,7 @@ func (family Family) model(file arch.File) (f Model, err error) {
 	return f, err
 }
 
-// variant is the published model that has these shapes. Kontext and Krea have
-// those of dev.
+// variant returns the name of the published model with these shapes. Kontext and Krea have the shapes of dev.
 func (f Model) variant() string {
 	switch {
 	case f.Concat == f.Channels+maskChannels:
@@ -123,8 +122,7 @@ func (f Model) variant() string {
 	return title + " schnell"
 }
 
-// channels derives the latent's channels and those that stand behind them on
-// the way in.
+// channels sets Channels and Concat from the numbers of input and output features.
 func (f *Model) channels(in, out int64) error {
 	const patch = patch * patch
 	if in%patch != 0 || out%patch != 0 {
@@ -139,7 +137,7 @@ func (f *Model) channels(in, out int64) error {
 	return arch.Unsupported("variant", "a FLUX.1 variant whose img_in takes %d features and whose final_layer gives %d: must be as many (dev, schnell, Kontext), %d (Control) or %d (Fill)", in, out, 2*out, 2*out+maskChannels*patch)
 }
 
-// Check bounds hyper-parameters that someone else wrote.
+// Check validates hyper-parameters from an untrusted source.
 func (f Model) Check() error {
 	if f.Hidden < 1 || f.Heads < 1 || f.Hidden > arch.MaxWidth || f.Double < 1 || f.Single < 1 || f.Double > arch.MaxBlocks || f.Single > arch.MaxBlocks || f.Hidden%f.Heads != 0 {
 		return fmt.Errorf("%d wide, %d heads, %d and %d blocks", f.Hidden, f.Heads, f.Double, f.Single)
@@ -147,8 +145,7 @@ func (f Model) Check() error {
 	return nil
 }
 
-// Widen is the model with a larger input layer, as a LoRA makes it (BFL's
-// control LoRAs: dev becomes Control).
+// Widen returns the model with a wider input layer. BFL's control LoRAs turn dev into Control in this way.
 func (f Model) Widen(weight string, to tensor.Shape) (arch.Params, error) {
 	if weight != "img_in.weight" || len(to) != 2 || to[0] != f.Hidden {
 		return nil, arch.Unsupported("variant", "weight %s cannot become %v", arch.Quote(weight), to)

@@ -8,8 +8,8 @@ import (
 	"github.com/distorch/distorch/model/graph"
 )
 
-// references is how many reference latents the model's graph takes: none behind
-// further input channels, which references do not have.
+// references returns the number of reference latents that the graph accepts. A model with concat channels accepts
+// none, because references lack these channels.
 func (f Model) references() int {
 	if f.Concat > 0 {
 		return 0
@@ -17,8 +17,8 @@ func (f Model) references() int {
 	return Refs
 }
 
-// dims are the dimensions of FLUX.1. H2 and W2 are rows and columns of
-// tokens; S_x counts the image's tokens, S_img those of the references too.
+// dims returns FLUX.1's dimensions. H2 and W2 are the rows and columns of tokens. S_x counts the image's tokens,
+// and S_img includes the references' tokens.
 func dims(refs int) []graph.Dim {
 	two := graph.Int(patch)
 	dims := []graph.Dim{
@@ -44,9 +44,8 @@ func dims(refs int) []graph.Dim {
 	)
 }
 
-// refPositions are the rotary positions of the references' tokens: index, row
-// and column, by the method that the request chose. Offsets in cells of the
-// latent become rows and columns of tokens, rounded up.
+// refPositions returns the rotary positions (index, row, column) of the references' tokens for the request's
+// method. Offsets in latent cells are rounded up to whole tokens.
 func refPositions(refs int) []graph.Positions {
 	method := graph.D("ref_method")
 	choose := func(offset, index, uxo graph.Expr) graph.Expr {

@@ -10,9 +10,8 @@ import (
 	"github.com/distorch/distorch/model/sampling"
 )
 
-// Traits are FLUX.1's: the latents of BFL's VAE, and the noise levels of
-// ModelSamplingFlux at mu 1.15, at every resolution; schnell, which takes no
-// guidance, was trained without a shift.
+// Traits returns the latents of BFL's VAE, and the noise levels of ModelSamplingFlux at mu 1.15 for every
+// resolution. schnell, which takes no guidance, was trained without a shift.
 func (f Model) Traits() arch.Traits {
 	t := arch.Traits{
 		Latent: arch.Latent{Channels: f.Channels, Scale: 0.3611, Shift: 0.1159, Pixels: pixels},
@@ -44,9 +43,9 @@ func (f Model) Traits() arch.Traits {
 	return t
 }
 
-// Names are those of diffusers, the rows of q, k and v in a single block's first
-// linear (ComfyUI comfy/lora.py, linear1_qkv), and the input layer, which BFL's
-// control LoRAs widen by their shape alone.
+// Names returns diffusers' names and the rows of q, k and v in a single block's first linear (ComfyUI
+// comfy/lora.py, linear1_qkv). It also names the input layer, which BFL's control LoRAs widen without declaring
+// it.
 func (f Model) Names() arch.Names {
 	n := arch.Names{Diffusers: f.diffusers(), Parts: map[string]arch.Slice{}, Widened: "img_in"}
 	for i := range f.Single {

@@ -25,24 +25,23 @@ const (
 // Family is FLUX.2.
 type Family struct{}
 
-// Name is "flux2".
+// Name returns "flux2".
 func (Family) Name() string { return name }
 
-// Title is "FLUX.2".
+// Title returns "FLUX.2".
 func (Family) Title() string { return title }
 
-// Params reads a Model.
+// Params parses stored hyper-parameters into a Model.
 func (Family) Params(values map[string]string) (arch.Params, error) {
 	return arch.ReadParams[Model](values)
 }
 
-// Smallest is a klein of one block of each kind.
+// Smallest returns a klein model with one block of each kind.
 func (Family) Smallest() arch.Params {
 	return Model{Channels: 128, Hidden: 64, Heads: 2, MLP: 192, Context: 64, Double: 1, Single: 1, Axes: []int64{8, 8, 8, 8}}
 }
 
-// Published are the sizes of BFL's models; klein's base and distilled models
-// share theirs.
+// Published returns the sizes of BFL's models. klein's base and distilled models have the same sizes.
 func (Family) Published() []arch.Published {
 	of := func(variant string, hidden, context, double, single int64, guidance bool) arch.Published {
 		return arch.Published{
@@ -57,9 +56,8 @@ func (Family) Published() []arch.Published {
 	return []arch.Published{of("dev", 6144, 15360, 8, 48, true), of("klein-9b", 4096, 12288, 8, 24, false), of("klein-4b", 3072, 7680, 5, 20, false)}
 }
 
-// Traits are FLUX.2's: latents that its VAE normalises itself, in cells of 16x16
-// pixels, and the noise levels of ModelSamplingFlux at mu 2.02 (ComfyUI
-// comfy/supported_models.py).
+// Traits returns latents with cells of 16x16 pixels, which the VAE itself normalises, and the noise levels of
+// ModelSamplingFlux at mu 2.02 (ComfyUI comfy/supported_models.py).
 func (f Model) Traits() arch.Traits {
 	return arch.Traits{
 		Latent:     arch.Latent{Channels: f.Channels, Scale: 1, Pixels: pixels},
@@ -72,7 +70,7 @@ func (f Model) Traits() arch.Traits {
 	}
 }
 
-// encoder is in the name of the file whose three layers the text is.
+// encoder returns part of the text encoder's file name. The text features are three of that encoder's layers.
 func (f Model) encoder() string {
 	switch f.Context / 3 {
 	case 2560:
@@ -83,12 +81,12 @@ func (f Model) encoder() string {
 	return "mistral"
 }
 
-// Widen refuses: no LoRA makes a layer of FLUX.2 wider.
+// Widen returns an error, because no LoRA widens a layer of FLUX.2.
 func (f Model) Widen(weight string, to tensor.Shape) (arch.Params, error) {
 	return nil, arch.Unsupported("variant", "weight %s cannot become %v", arch.Quote(weight), to)
 }
 
-// Check bounds hyper-parameters that someone else wrote.
+// Check validates hyper-parameters from an untrusted source.
 func (f Model) Check() error {
 	if f.Hidden < 1 || f.Heads < 1 || f.Hidden > arch.MaxWidth || f.Double < 1 || f.Single < 1 || f.Double > arch.MaxBlocks || f.Single > arch.MaxBlocks || f.Hidden%f.Heads != 0 {
 		return errors.New("its widths, heads or numbers of blocks are of no model")

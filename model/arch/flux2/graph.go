@@ -11,19 +11,17 @@ import (
 	"github.com/distorch/distorch/model/graph"
 )
 
-// Model holds the hyper-parameters of a FLUX.2 transformer (BFL src/flux2,
-// diffusers transformer_flux2.py): FLUX.1's two runs of blocks without biases, with
-// one modulation for all blocks of a run, gated feed-forwards, and a token for each
-// cell of the latent.
+// Model holds the hyper-parameters of a FLUX.2 transformer (BFL src/flux2, diffusers transformer_flux2.py). It has
+// FLUX.1's two runs of blocks, without biases and with gated feed-forward layers. All blocks of a run share one
+// modulation. Each latent cell is one token.
 //
-// A request brings x [B,Channels,h,w] and timestep [B] with every forward and, as
-// conditioning, context [B,S_txt,Context], guidance [B] where the model takes one,
-// and ref.0 … ref.7 [B,Channels,h_k,w_k], which cost nothing unless they are there.
+// Every forward takes x [B,Channels,h,w] and timestep [B]. The conditioning is context [B,S_txt,Context], guidance
+// [B] if the model uses it, and ref.0 … ref.7 [B,Channels,h_k,w_k]. Absent references cost nothing.
 type Model struct {
 	Channels int64   `json:"channels"`      // of the latent
 	Hidden   int64   `json:"hidden"`        // D
 	Heads    int64   `json:"heads"`         //
-	MLP      int64   `json:"mlp"`           // width of the feed-forward layers, behind the gate
+	MLP      int64   `json:"mlp"`           // width of the feed-forward layers, after the gate
 	Context  int64   `json:"context"`       // width of the text features
 	Double   int64   `json:"double_blocks"` //
 	Single   int64   `json:"single_blocks"` //
@@ -34,17 +32,17 @@ type Model struct {
 const (
 	theta     = 2000
 	timeScale = 1000
-	pixels    = 16 // per latent cell and direction
-	refs      = 8  // reference latents that a request may bring
-	refIndex  = 10 // between two of them on the first axis
+	pixels    = 16 // pixels per latent cell in each direction
+	refs      = 8  // maximum number of reference latents
+	refIndex  = 10 // distance between two references on the index axis
 )
 
-// Arch is "flux2".
+// Arch returns "flux2".
 func (f Model) Arch() string { return name }
 
 func (f Model) headSize() int64 { return f.Hidden / f.Heads }
 
-// parts are what the graphs of one model share.
+// parts holds the values and constants that the graphs of one model share.
 type parts struct {
 	Model
 	x, timestep, guidance, context graph.Value
@@ -77,7 +75,7 @@ func (f Model) shared() parts {
 	return p
 }
 
-// methods are ComfyUI's names of the reference methods, in the order of the word ref_method.
+// methods returns ComfyUI's names of the reference methods, indexed by the parameter ref_method.
 func methods() []string { return []string{"index", "offset", "uxo"} }
 
 // refPositions returns the rotary positions of reference k's tokens for the request's
@@ -117,7 +115,7 @@ func dims() []graph.Dim {
 	return append(out, layers.Derived("S_img", graph.Sum(tokens...)), layers.Derived("S", graph.Sum(graph.D("S_txt"), graph.D("S_img"))))
 }
 
-// Build writes the model as a graph.
+// Build returns the model's computation graph.
 func (f Model) Build(o arch.Options) *graph.Model {
 	p := f.shared()
 	guidance := f.Guidance && !o.OmitGuidance
@@ -143,7 +141,7 @@ func (f Model) Build(o arch.Options) *graph.Model {
 
 func begin() *layers.Builder { return &layers.Builder{Unbiased: true} }
 
-// head makes img, txt, the modulations of all blocks and vec, which the tail takes.
+// head computes img, txt, the modulations of all blocks, and vec for the tail.
 func (p parts) head(guidance bool) graph.Graph {
 	b := begin()
 	x, timestep, context := b.Input(p.x), b.Input(p.timestep), b.Input(p.context)
@@ -179,13 +177,13 @@ func (p parts) head(guidance bool) graph.Graph {
 	return b.Graph
 }
 
-// gated is silu(g)·u of the halves g, u of x [B,S,2·MLP].
+// gated computes silu(g)·u, where g and u are the halves of x [B,S,2·MLP].
 func (p parts) gated(b *layers.Builder, name string, x layers.Val) layers.Val {
 	half := b.Split(x, 2, []string{name + ".gate", name + ".up"}, graph.Int(p.MLP), graph.Int(p.MLP))
 	return b.Like(graph.OpMul, graph.Attrs{}, name+".gated", b.Like(graph.OpSiLU, graph.Attrs{}, name+".silu", half[0]), half[1])
 }
 
-// stream is one stream of a double block between its two halves.
+// stream holds one stream's values between a double block's attention and feed-forward halves.
 type stream struct {
 	name    string
 	tokens  graph.Expr
@@ -252,7 +250,7 @@ func (p parts) singleBlock() graph.Graph {
 	return b.Graph
 }
 
-// tail takes the image's own tokens back to the latent.
+// tail projects the image's tokens back to the latent.
 func (p parts) tail() graph.Graph {
 	b := begin()
 	x, vec := b.Input(p.joint), b.Input(p.vec)

@@ -9,14 +9,13 @@ import (
 	"github.com/distorch/distorch/model/arch"
 )
 
-// Markers are the modulation that all double blocks share, under BFL's and
-// diffusers names.
+// Markers returns the modulation that all double blocks share, under BFL's and diffusers' names.
 func (Family) Markers() []string {
 	return []string{"double_stream_modulation_img.lin.weight", "double_stream_modulation_img.linear.weight"}
 }
 
-// Claims looks for the shared modulation, which may be quantised and have other
-// tensors then.
+// Claims reports whether the shared modulation exists. It matches a prefix, because a quantised layer has other
+// tensors.
 func (Family) Claims(own map[string]arch.Tensor) bool {
 	return arch.Has(own, "double_stream_modulation_img.")
 }
@@ -30,7 +29,7 @@ func (family Family) Recognise(file arch.File) (*arch.Recognised, error) {
 	if err != nil {
 		return nil, err
 	}
-	// ComfyUI computes with these parts where a file has them (comfy/model_detection.py).
+	// ComfyUI uses these layers if a file has them (comfy/model_detection.py).
 	if err := arch.RefuseRelatives(file.Tensors, [][2]string{
 		{"txt_norm.", "a relative of " + title + " that normalises its text (txt_norm)"},
 		{"vector_in.", "a relative of " + title + " that takes pooled text (vector_in)"},
@@ -44,7 +43,7 @@ func (family Family) Recognise(file arch.File) (*arch.Recognised, error) {
 	return r, nil
 }
 
-// names are those of the tensors whose shapes tell hyper-parameters.
+// names lists the tensors whose shapes determine the hyper-parameters.
 type names struct{ img, txt, mlp, norm, guidance, double, single string }
 
 func ownNames() names {
@@ -85,11 +84,10 @@ func (family Family) model(file arch.File, n names) (f Model, err error) {
 	return f, err
 }
 
-// Names are those of diffusers.
+// Names returns diffusers' names for the weights.
 func (f Model) Names() arch.Names { return arch.Names{Diffusers: f.diffusers()} }
 
-// diffusers says where every weight comes from under diffusers' names
-// (transformer_flux2.py).
+// diffusers returns the source of every weight in a file with diffusers' names (transformer_flux2.py).
 func (f Model) diffusers() map[string]arch.Source {
 	out := map[string]arch.Source{}
 	d, head := f.Hidden, f.headSize()
@@ -131,7 +129,7 @@ func (f Model) diffusers() map[string]arch.Source {
 		add(to+"norm.key_norm.scale", part(from+"norm_k", head))
 	}
 	add("final_layer.linear.weight", part("proj_out", f.Channels))
-	// Here the shift stands before the scale, there behind it.
+	// The graph has the shift before the scale. diffusers has the opposite order.
 	const last = "norm_out.linear.weight"
 	add("final_layer.adaLN_modulation.1.weight", arch.Slice{Tensor: last, First: d, Rows: d}, arch.Slice{Tensor: last, Rows: d})
 	return out

@@ -29,23 +29,23 @@ const (
 // Family is FLUX.3.
 type Family struct{}
 
-// Name is "flux3".
+// Name returns "flux3".
 func (Family) Name() string { return name }
 
-// Title is "FLUX.3".
+// Title returns "FLUX.3".
 func (Family) Title() string { return title }
 
-// Params reads a Model.
+// Params parses stored hyper-parameters into a Model.
 func (Family) Params(values map[string]string) (arch.Params, error) {
 	return arch.ReadParams[Model](values)
 }
 
-// Smallest is a base model of one block of each kind.
+// Smallest returns a base model with one block of each kind.
 func (Family) Smallest() arch.Params {
 	return Model{Channels: 128, Hidden: 64, Heads: 2, MLP: 192, Context: 64, Own: 1, Joint: 1, Axes: []int64{8, 8, 8, 8}}
 }
 
-// Published are klein and the model that it was distilled of.
+// Published returns klein and the base model that it was distilled from.
 func (Family) Published() []arch.Published {
 	of := func(name, title string, branches int, distilled bool) arch.Published {
 		return arch.Published{
@@ -60,8 +60,8 @@ func (Family) Published() []arch.Published {
 	return []arch.Published{of("flux3-klein", title+" klein", 1, true), of("flux3-klein-base", title+" klein base", 2, false)}
 }
 
-// Traits are FLUX.3's: the latents of FLUX.2's VAE, and noise levels of
-// ModelSamplingFlux by which half the time is at 6.93 to 1.
+// Traits returns the latents of FLUX.2's VAE, and the noise levels of ModelSamplingFlux with a ratio of noise to
+// signal of 6.93 to 1 at the midpoint.
 func (f Model) Traits() arch.Traits {
 	t := arch.Traits{
 		Latent:     arch.Latent{Channels: f.Channels, Scale: 1, Pixels: pixels},
@@ -82,8 +82,8 @@ const (
 	targetName = "target"
 )
 
-// aimed makes of the noise levels of a run the one that a step goes to, which a
-// distilled model takes: that behind the nearest to the first picture's own.
+// aimed replaces the sampler's schedule with the noise level that this step goes to, which a distilled model
+// needs. That level follows the one nearest to the first sample's timestep.
 func aimed(given map[string]arch.Input) (map[string]arch.Input, error) {
 	sigmas, ok := given[sigmasName]
 	if !ok {
@@ -105,12 +105,12 @@ func aimed(given map[string]arch.Input) (map[string]arch.Input, error) {
 	return out, nil
 }
 
-// Widen refuses: no LoRA makes a layer of FLUX.3 wider.
+// Widen returns an error, because no LoRA widens a layer of FLUX.3.
 func (f Model) Widen(weight string, to tensor.Shape) (arch.Params, error) {
 	return nil, arch.Unsupported("variant", "weight %s cannot become %v", arch.Quote(weight), to)
 }
 
-// Check bounds hyper-parameters that someone else wrote.
+// Check validates hyper-parameters from an untrusted source.
 func (f Model) Check() error {
 	beyond := func(most int64, ns ...int64) bool {
 		return slices.ContainsFunc(ns, func(n int64) bool { return n < 1 || n > most })

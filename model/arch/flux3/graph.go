@@ -12,23 +12,21 @@ import (
 	"github.com/distorch/distorch/model/graph"
 )
 
-// Model holds the hyper-parameters of a FLUX.3 image transformer (ComfyUI
-// comfy/ldm/flux3/model.py, diffusers transformer_flux3.py): picture, references and
-// text each go through blocks of their own, then through blocks of all. All blocks
-// are alike, without biases, their attention beside the feed-forward.
+// Model holds the hyper-parameters of a FLUX.3 image transformer (ComfyUI comfy/ldm/flux3/model.py, diffusers
+// transformer_flux3.py). Image, references and text first pass through separate blocks, then through joint blocks.
+// All blocks have the same structure: no biases, and attention in parallel with the feed-forward layer.
 //
-// A request brings x [B,Channels,h,w] and timestep [B] with every forward and, as
-// conditioning, context [B,S_txt,Context] and ref.0 … ref.9 [B,Channels,h_k,w_k],
-// which cost nothing unless they are there. A distilled model also takes with every
-// forward the noise level that the step goes to, target [1].
+// Every forward takes x [B,Channels,h,w] and timestep [B]. A distilled model also takes target [1], the noise
+// level that the step goes to. The conditioning is context [B,S_txt,Context] and ref.0 … ref.9
+// [B,Channels,h_k,w_k]. Absent references cost nothing.
 type Model struct {
 	Channels  int64   `json:"channels"`     // of the latent
 	Hidden    int64   `json:"hidden"`       // D
 	Heads     int64   `json:"heads"`        //
-	MLP       int64   `json:"mlp"`          // width of the feed-forward layers, behind the gate
+	MLP       int64   `json:"mlp"`          // width of the feed-forward layers, after the gate
 	Context   int64   `json:"context"`      // width of the text features
-	Own       int64   `json:"own_blocks"`   // of picture, references and text, each
-	Joint     int64   `json:"joint_blocks"` // of all
+	Own       int64   `json:"own_blocks"`   // separate blocks for each of image, references and text
+	Joint     int64   `json:"joint_blocks"` // blocks over all tokens
 	Axes      []int64 `json:"axes_dim"`     // RoPE dimensions of time, row, column, index; they add up to the head size
 	Distilled bool    `json:"distilled"`
 }
@@ -36,31 +34,31 @@ type Model struct {
 const (
 	theta     = 10000
 	timeScale = 1000
-	pixels    = 16 // per latent cell and direction
-	refs      = 10 // reference latents that a request may bring
+	pixels    = 16 // pixels per latent cell in each direction
+	refs      = 10 // maximum number of reference latents
 )
 
-// Arch is "flux3".
+// Arch returns "flux3".
 func (f Model) Arch() string { return name }
 
 func (f Model) headSize() int64 { return f.Hidden / f.Heads }
 
-// kind is a kind of tokens.
+// kind describes the tokens of the image, the references or the text.
 type kind struct {
 	name   string
-	blocks string // its own, in front of their number
+	blocks string // name prefix of its separate blocks
 	tokens graph.Expr
 	state  graph.Value
-	early  graph.Value // modulation of its own blocks
-	joint  graph.Value // and in those of all
+	early  graph.Value // modulation in its separate blocks
+	joint  graph.Value // modulation in the joint blocks
 }
 
-// parts are what the graphs of one model share.
+// parts holds the values and constants that the graphs of one model share.
 type parts struct {
 	Model
 	x, timestep, target, context graph.Value
 	refs                         []graph.Value
-	kinds                        []kind // in the order in which they lie in blocks of all
+	kinds                        []kind // in the order of the joint stream
 	stream, time                 graph.Value
 	cos, sin, freqs, zero, rows  graph.Constant
 }
@@ -82,7 +80,7 @@ func (f Model) shared() parts {
 		k.early, k.joint = layers.Inner(k.name+".early", b, graph.Int(3*f.Hidden)), layers.Inner(k.name+".joint", b, graph.Int(3*f.Hidden))
 		p.kinds = append(p.kinds, k)
 	}
-	// A cell lies half a step from the next; references are told apart by their index.
+	// Neighbouring cells are half a position apart. References differ in their index.
 	picture := func(h, w graph.Expr, index int64) graph.Positions {
 		zero := graph.Int(0)
 		return graph.Positions{Grid: layers.Shape(h, w), Axes: []int{-1, 0, 1, -1}, Minus: layers.Shape(zero, zero, zero, graph.Int(2*index)), Per: 2}
@@ -118,7 +116,7 @@ func dims() []graph.Dim {
 	})
 }
 
-// Build writes the model as a graph.
+// Build returns the model's computation graph.
 func (f Model) Build(arch.Options) *graph.Model {
 	p := f.shared()
 	m := &graph.Model{
@@ -147,9 +145,8 @@ func (f Model) Build(arch.Options) *graph.Model {
 
 func begin() *layers.Builder { return &layers.Builder{Unbiased: true} }
 
-// head makes the three kinds of tokens, the embedded noise level of each request,
-// which the tail takes, and the modulations of all blocks. References and text are
-// modulated for noise level 0.
+// head computes the three kinds of tokens, the modulations of all blocks, and each request's embedded noise level
+// for the tail. References and text are modulated for noise level 0.
 func (p parts) head() graph.Graph {
 	b := begin()
 	x, timestep, context := b.Input(p.x), b.Input(p.timestep), b.Input(p.context)
@@ -195,7 +192,7 @@ func (p parts) head() graph.Graph {
 	return b.Graph
 }
 
-// chunks of a modulation.
+// The chunks of a modulation.
 const (
 	shift = iota
 	scale
@@ -206,7 +203,7 @@ func (p parts) chunks(b *layers.Builder, name string, m layers.Val) []layers.Val
 	return b.Chunks(name, p.Hidden, m, "shift", "scale", "gate")
 }
 
-// extents are those of the kinds of tokens in blocks of all, with their names.
+// extents returns the names and lengths of the token kinds in the joint stream.
 func (p parts) extents() (names []string, tokens []graph.Expr) {
 	for _, k := range p.kinds {
 		names, tokens = append(names, k.name), append(tokens, k.tokens)
@@ -214,8 +211,7 @@ func (p parts) extents() (names []string, tokens []graph.Expr) {
 	return names, tokens
 }
 
-// block is attention and feed-forward side by side, modulated for each stretch of x
-// in its own way.
+// block builds attention and the feed-forward layer in parallel. Each range of x has its own modulation in mods.
 func (p parts) block(b *layers.Builder, weights string, x, cos, sin layers.Val, mods [][]layers.Val) layers.Val {
 	all := b.Graph.Values[x].Shape[1]
 	cut := func(name string, x layers.Val) []layers.Val {
@@ -252,7 +248,7 @@ func (p parts) block(b *layers.Builder, weights string, x, cos, sin layers.Val, 
 	return join("out", out)
 }
 
-// ownBlock is a block of each kind of tokens.
+// ownBlock builds one separate block for each kind of tokens.
 func (p parts) ownBlock() graph.Graph {
 	b := begin()
 	var states, mods []layers.Val
@@ -277,7 +273,7 @@ func (p parts) ownBlock() graph.Graph {
 	return b.Graph
 }
 
-// join makes the stream of the blocks of all.
+// join concatenates the three kinds of tokens into the joint stream.
 func (p parts) join() *graph.Graph {
 	b := begin()
 	var all []layers.Val
@@ -301,7 +297,7 @@ func (p parts) jointBlock() graph.Graph {
 	return b.Graph
 }
 
-// tail takes the picture's own tokens back to the latent.
+// tail projects the image's tokens back to the latent.
 func (p parts) tail() graph.Graph {
 	b := begin()
 	x, time := b.Input(p.stream), b.Input(p.time)

@@ -11,13 +11,12 @@ import (
 	"github.com/distorch/distorch/model/arch"
 )
 
-// Markers are the feed-forward of the first block that is the text's own, under
-// ComfyUI's and diffusers names.
+// Markers returns the feed-forward weight of the first text block, under ComfyUI's and diffusers' names.
 func (Family) Markers() []string {
 	return []string{"txt_mode_blocks.0.mlp_in.weight", "txt_mode_blocks.0.ff.linear_in.weight"}
 }
 
-// Claims looks for blocks of the text alone.
+// Claims reports whether there are text-only blocks.
 func (Family) Claims(own map[string]arch.Tensor) bool {
 	return arch.Has(own, "txt_mode_blocks.")
 }
@@ -54,11 +53,10 @@ func (family Family) Recognise(file arch.File) (*arch.Recognised, error) {
 	return r, nil
 }
 
-// projections are the rows of a block's qkv, as layers of their own.
+// projections returns the names of the separate layers that form a block's qkv.
 func projections() []string { return []string{"q_proj", "k_proj", "v_proj"} }
 
-// apart says where the queries, keys and values of each block come from in a file that
-// has them in three tensors.
+// apart returns the sources of each block's qkv in a file that stores queries, keys and values in three tensors.
 func apart(file arch.File) map[string]arch.Source {
 	out := map[string]arch.Source{}
 	for name := range file.Tensors {
@@ -79,7 +77,7 @@ func apart(file arch.File) map[string]arch.Source {
 	return out
 }
 
-// names are those of the tensors whose shapes tell hyper-parameters.
+// names lists the tensors whose shapes determine the hyper-parameters.
 type names struct{ img, txt, mlp, norm, target, own, joint string }
 
 func ownNames() names {
@@ -120,7 +118,7 @@ func (family Family) model(file arch.File, n names) (f Model, err error) {
 	return f, err
 }
 
-// Names are those of diffusers, and of queries, keys and values as layers of their own.
+// Names returns diffusers' names, and the names of queries, keys and values as separate layers.
 func (f Model) Names() arch.Names {
 	n := arch.Names{Diffusers: f.diffusers(), Parts: map[string]arch.Slice{}}
 	for name := range n.Diffusers {
@@ -133,8 +131,7 @@ func (f Model) Names() arch.Names {
 	return n
 }
 
-// diffusers says where every weight comes from under diffusers' names
-// (transformer_flux3.py).
+// diffusers returns the source of every weight in a file with diffusers' names (transformer_flux3.py).
 func (f Model) diffusers() map[string]arch.Source {
 	out := map[string]arch.Source{}
 	d, head := f.Hidden, f.headSize()
@@ -178,7 +175,7 @@ func (f Model) diffusers() map[string]arch.Source {
 		block(fmt.Sprintf("single_blocks.%d", i), fmt.Sprintf("single_transformer_blocks.%d", i))
 	}
 	add("final_layer.image.linear.weight", part("proj_out", f.Channels))
-	// Here the shift stands before the scale, there behind it.
+	// The graph has the shift before the scale. diffusers has the opposite order.
 	const last = "norm_out.linear.weight"
 	add("final_layer.image.adaLN_modulation.1.weight", arch.Slice{Tensor: last, First: d, Rows: d}, arch.Slice{Tensor: last, Rows: d})
 	return out

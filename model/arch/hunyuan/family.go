@@ -27,28 +27,27 @@ const (
 // Family is HunyuanVideo.
 type Family struct{}
 
-// Name is "hunyuan_video".
+// Name returns "hunyuan_video".
 func (Family) Name() string { return name }
 
-// Title is "HunyuanVideo".
+// Title returns "HunyuanVideo".
 func (Family) Title() string { return title }
 
-// Params reads a Model.
+// Params parses stored hyper-parameters into a Model.
 func (Family) Params(values map[string]string) (arch.Params, error) {
 	return arch.ReadParams[Model](values)
 }
 
-// Smallest is a text to video model of one double block.
+// Smallest returns a text-to-video model with one double block.
 func (Family) Smallest() arch.Params {
 	return Model{Channels: 16, Hidden: 64, Heads: 2, MLP: 256, Context: 64, Vector: 64, Double: 1, Axes: []int64{8, 12, 12}}
 }
 
-// channelsBeside are the image to video model's beside the noise: the image's latent
-// and a mask.
+// channelsBeside is the number of concat channels of the image-to-video model: the image's latent and a mask.
 const channelsBeside = 16 + 1
 
-// Published are the sizes of Tencent's models. The second image to video model, which
-// replaces the first frame, has those of the text to video model.
+// Published returns the sizes of Tencent's models. The second image-to-video model, which replaces the first
+// frame, has the sizes of the text-to-video model.
 func (Family) Published() []arch.Published {
 	text := Model{
 		Channels: 16, Hidden: 3072, Heads: 24, MLP: 12288, Context: 4096, Vector: 768, Double: 20, Single: 40,
@@ -65,8 +64,8 @@ func (Family) Published() []arch.Published {
 	return []arch.Published{of("hunyuan-video", title, text), of("hunyuan-video-i2v", title+" image to video", seeing)}
 }
 
-// Traits are HunyuanVideo's: its VAE's latents, and the noise levels of
-// ModelSamplingDiscreteFlow at shift 7 (ComfyUI comfy/supported_models.py).
+// Traits returns the latents of HunyuanVideo's VAE, and the noise levels of ModelSamplingDiscreteFlow at shift 7
+// (ComfyUI comfy/supported_models.py).
 func (f Model) Traits() arch.Traits {
 	t := arch.Traits{
 		Latent:     arch.Latent{Channels: f.Channels, Scale: 0.476986, Pixels: pixels, Frames: frames},
@@ -89,8 +88,8 @@ func (f Model) Traits() arch.Traits {
 	return t
 }
 
-// given is 1 where the image's latent is given, of a mask that says so of what is to be
-// made anew (ComfyUI comfy/model_base.py HunyuanVideoI2V).
+// given inverts a denoising mask, so that it is 1 where the image's latent is supplied (ComfyUI
+// comfy/model_base.py HunyuanVideoI2V).
 func given(mask []float32, _, _, _ int) []float32 {
 	out := make([]float32, len(mask))
 	for i, v := range mask {
@@ -99,12 +98,12 @@ func given(mask []float32, _, _, _ int) []float32 {
 	return out
 }
 
-// Widen refuses: no LoRA makes a layer of HunyuanVideo wider.
+// Widen returns an error, because no LoRA widens a layer of HunyuanVideo.
 func (f Model) Widen(weight string, to tensor.Shape) (arch.Params, error) {
 	return nil, arch.Unsupported("variant", "weight %s cannot become %v", arch.Quote(weight), to)
 }
 
-// Check bounds hyper-parameters that someone else wrote.
+// Check validates hyper-parameters from an untrusted source.
 func (f Model) Check() error {
 	if f.Hidden < 1 || f.Heads < 1 || f.Hidden > arch.MaxWidth || f.Hidden%f.Heads != 0 || f.Double < 1 || f.Single < 0 || f.Double > arch.MaxBlocks || f.Single > arch.MaxBlocks {
 		return errors.New("its width, heads or numbers of blocks are of no model")

@@ -12,22 +12,19 @@ import (
 	"github.com/distorch/distorch/model/graph"
 )
 
-// Model holds the hyper-parameters of a HunyuanVideo transformer (diffusers
-// transformer_hunyuan_video.py, ComfyUI comfy/ldm/hunyuan_video/model.py): FLUX.1's
-// two runs of blocks over the patches of a latent's frames, which stand before the
-// text, and two blocks that refine the text first.
+// Model holds the hyper-parameters of a HunyuanVideo transformer (diffusers transformer_hunyuan_video.py, ComfyUI
+// comfy/ldm/hunyuan_video/model.py). Two blocks refine the text. FLUX.1's two runs of blocks then process the
+// patches of the latent's frames, followed by the text.
 //
-// A request brings x [B,Channels,T,h,w] with even h and w and timestep [B] with every
-// forward and, as conditioning, context [B,S_txt,Context], y [B,Vector], guidance [B]
-// where the model takes one and concat [B,Concat,T,h,w] where it takes that. These
-// cost nothing unless they are there:
-//   - context_padding [B,S_pad,Context], the rows of the text that are padding, which
-//     count in the text's mean alone;
-//   - guiding_frame_index [B], the time of the first frame, where that is given;
+// Every forward takes x [B,Channels,T,h,w] with even h and w, and timestep [B]. The conditioning is context
+// [B,S_txt,Context] and y [B,Vector], and for some models guidance [B] and concat [B,Concat,T,h,w]. The following
+// inputs cost nothing when absent:
+//   - context_padding [B,S_pad,Context], the padding rows of the text. They affect only the text's mean.
+//   - guiding_frame_index [B], the timestep of a supplied first frame.
 //   - ref.0 [B,Channels,1,h_0,w_0].
 type Model struct {
 	Channels int64   `json:"channels"`        // of the latent
-	Concat   int64   `json:"concat_channels"` // beside the noise
+	Concat   int64   `json:"concat_channels"` // additional input channels
 	Hidden   int64   `json:"hidden"`          // D
 	Heads    int64   `json:"heads"`           //
 	MLP      int64   `json:"mlp"`             // width of the feed-forward layers
@@ -40,24 +37,24 @@ type Model struct {
 }
 
 const (
-	patch         = 2 // cells of a latent, in each direction
-	pixels        = 8 // per cell and direction
-	frames        = 4 // of a cell
+	patch         = 2 // latent cells per token in each direction
+	pixels        = 8 // pixels per latent cell in each direction
+	frames        = 4 // video frames per latent frame
 	theta         = 256
-	embedding     = 256 // width of that of a time
+	embedding     = 256 // width of a noise level's embedding
 	guidanceScale = 1000
 	refiners      = 2
 	eps           = 1e-6
-	widestHead    = 512 // that attention takes
+	widestHead    = 512 // largest head size that attention supports
 )
 
-// Arch is "hunyuan_video".
+// Arch returns "hunyuan_video".
 func (f Model) Arch() string { return name }
 
 func (f Model) headSize() int64 { return f.Hidden / f.Heads }
 
-// refs is how many reference latents the model takes: none beside further input
-// channels, which references do not have.
+// refs returns the number of reference latents that the model accepts. A model with concat channels accepts none,
+// because references lack these channels.
 func (f Model) refs() int {
 	if f.Concat > 0 {
 		return 0
@@ -65,23 +62,23 @@ func (f Model) refs() int {
 	return 1
 }
 
-// parts are what the graphs of one model share.
+// parts holds the values and constants that the graphs of one model share.
 type parts struct {
 	Model
 	x, timestep, first, context, padding, y, guidance, concat, ref graph.Value
 	img, txt, joint, vec                                           graph.Value
 	cos, sin, freqs                                                graph.Constant
-	// firstRows are those of the first frames' times: their requests' where they have none.
+	// firstRows indexes the first frames' timesteps. Without them, it indexes the requests' timesteps.
 	firstRows graph.Constant
 }
 
-// guided counts the first frames that have a time of their own.
+// guided counts the first frames that have their own timestep.
 func guided() graph.Expr { return graph.Product(graph.D("B"), graph.D("guided")) }
 
-// times counts those of the requests and, behind them, of first frames.
+// times counts the timesteps: the requests', followed by the first frames'.
 func times() graph.Expr { return graph.Sum(graph.D("B"), guided()) }
 
-// cells is a side of a latent of so many tokens.
+// cells converts a side length from tokens to latent cells.
 func cells(tokens graph.Expr) graph.Expr { return graph.Product(graph.Int(patch), tokens) }
 
 func (f Model) shared() parts {
@@ -107,8 +104,8 @@ func (f Model) shared() parts {
 	}
 }
 
-// positions are those of the reference, which lies beside the video and a frame
-// before it, of the video, and of the text, which has none.
+// positions returns the rotary positions of the reference, the video and the text. The reference lies beside the
+// video and one frame before it. The text's positions are zero.
 func (f Model) positions() []graph.Positions {
 	zero, one := graph.Int(0), graph.Int(1)
 	out := []graph.Positions{
@@ -124,9 +121,8 @@ func (f Model) positions() []graph.Positions {
 	}}, out...)
 }
 
-// dims are the dimensions. H2 and W2 are rows and columns of tokens; S_frame counts
-// those of a frame, S_x the video's, S_img the reference's too, of which S_rest are
-// behind the first S_frame.
+// dims returns the dimensions. H2 and W2 are the rows and columns of tokens. S_frame counts the tokens of a frame
+// and S_x those of the video. S_img includes the reference, and S_rest is S_img without the first S_frame tokens.
 func (f Model) dims() []graph.Dim {
 	const token = patch * pixels
 	out := []graph.Dim{
@@ -150,7 +146,7 @@ func (f Model) dims() []graph.Dim {
 	return append(out, layers.Derived("S_rest", rest), layers.Derived("S_img", img), layers.Derived("S", graph.Sum(graph.D("S_img"), graph.D("S_txt"))))
 }
 
-// Build writes the model as a graph.
+// Build returns the model's computation graph.
 func (f Model) Build(o arch.Options) *graph.Model {
 	p := f.shared()
 	guidance := f.Guidance && !o.OmitGuidance
@@ -181,7 +177,7 @@ func (f Model) Build(o arch.Options) *graph.Model {
 	return layers.Finish(m)
 }
 
-// head makes img, txt and vec, which has a row for each of times.
+// head computes img, txt and vec. vec has one row for each timestep that times counts.
 func (p parts) head(guidance bool) graph.Graph {
 	b := &layers.Builder{}
 	freqs, d := b.Constant(p.freqs), p.Hidden
@@ -204,13 +200,12 @@ func (p parts) head(guidance bool) graph.Graph {
 	return b.Graph
 }
 
-// own are the rows of v that are of the requests, and not of their first frames.
+// own returns the rows of v that belong to the requests, without the first frames' rows.
 func own(b *layers.Builder, name string, v layers.Val) layers.Val {
 	return b.Split(v, 0, []string{name + ".own", name + ".first"}, graph.D("B"), guided())[0]
 }
 
-// tokens are the patches of the reference and of x, with what is to stand behind its
-// channels.
+// tokens returns the patches of the reference, followed by the patches of x with its concat channels.
 func (p parts) tokens(b *layers.Builder) layers.Val {
 	x := b.Cast("x.cast", graph.Compute, b.Input(p.x))
 	channels := p.Channels + p.Concat
@@ -229,8 +224,7 @@ func (p parts) tokens(b *layers.Builder) layers.Val {
 	return b.Concat("tokens", 1, graph.D("S_img"), ref, x)
 }
 
-// refined is the text as blocks take it. Padding has a part in its mean alone: no
-// token looks at it.
+// refined builds the text refiner. Padding affects only the text's mean, and no token attends to it.
 func (p parts) refined(b *layers.Builder, time layers.Val) layers.Val {
 	d := p.Hidden
 	context := b.Cast("context.cast", graph.Compute, b.Input(p.context))
@@ -259,8 +253,8 @@ func (p parts) refined(b *layers.Builder, time layers.Val) layers.Val {
 	return x
 }
 
-// mean is that of the rows of x [B,n,Context]: what attention finds that looks at all
-// alike.
+// mean returns the mean of the rows of x [B,n,Context]. It is computed as attention with a zero query, which
+// weights all rows equally.
 func (p parts) mean(b *layers.Builder, x layers.Val) layers.Val {
 	heads := int64(1)
 	for p.Context%heads != 0 || p.Context/heads > widestHead {
@@ -273,13 +267,13 @@ func (p parts) mean(b *layers.Builder, x layers.Val) layers.Val {
 	return b.Reshape("context.mean", layers.Shape(s[0], graph.Int(p.Context)), b.Like(graph.OpAttention, graph.Attrs{Scale: 1}, "context.means", zero, x, x))
 }
 
-// stretch is a part of a stream's tokens that has a modulation of its own.
+// stretch is a range of a stream's tokens with its own modulation.
 type stretch struct {
 	tokens graph.Expr
 	mod    []layers.Val // shift, scale and gate, once or twice
 }
 
-// stream are tokens in one or two stretches.
+// stream is a sequence of tokens in one or two stretches.
 type stream struct {
 	name    string
 	x       layers.Val
@@ -287,7 +281,7 @@ type stream struct {
 	q, k, v layers.Val
 }
 
-// image is a stream whose first frame has its own rows of the modulation m [times,…].
+// image returns a stream whose first frame uses its own rows of the modulation m [times,…].
 func (p parts) image(b *layers.Builder, name string, x, m layers.Val, rest graph.Expr, chunks ...string) *stream {
 	shape := layers.Shape(graph.D("B"), b.Graph.Values[m].Shape[1])
 	first := b.Node(graph.OpTake, graph.Attrs{}, name+"_first", graph.Compute, shape, b.Constant(p.firstRows), m)
@@ -297,8 +291,7 @@ func (p parts) image(b *layers.Builder, name string, x, m layers.Val, rest graph
 	}}
 }
 
-// each calls f for the stretches of values of the stream's length, and puts together
-// what it gives.
+// each splits values into the stream's stretches, calls f for each stretch and concatenates the results.
 func (s *stream) each(b *layers.Builder, name string, f func(name string, m []layers.Val, v []layers.Val) layers.Val, values ...layers.Val) layers.Val {
 	if len(s.parts) == 1 {
 		return f(name, s.parts[0].mod, values)
@@ -325,12 +318,12 @@ func (s *stream) each(b *layers.Builder, name string, f func(name string, m []la
 	return b.Concat(name, 1, b.Graph.Values[values[0]].Shape[1], out...)
 }
 
-// modulated is LN(x)·(1+scale)+shift, by the chunks from first on.
+// modulated computes LN(x)·(1+scale)+shift. first is the index of the shift chunk.
 func (s *stream) modulated(b *layers.Builder, name string, x layers.Val, first int) layers.Val {
 	return s.each(b, name, func(name string, m, v []layers.Val) layers.Val { return b.Modulated(name, v[0], m[first+1], m[first]) }, x)
 }
 
-// gated is x + gate·y, by the chunk of that number.
+// gated computes x + gate·y. gate is the index of a chunk.
 func (s *stream) gated(b *layers.Builder, name string, x, y layers.Val, gate int) layers.Val {
 	return s.each(b, name, func(name string, m, v []layers.Val) layers.Val {
 		return b.Like(graph.OpGatedAdd, graph.Attrs{}, name, v[0], m[gate], v[1])
@@ -393,7 +386,7 @@ func (p parts) singleBlock() graph.Graph {
 	return b.Graph
 }
 
-// tail takes the video's own tokens back to the latent.
+// tail projects the video's tokens back to the latent.
 func (p parts) tail() graph.Graph {
 	b := &layers.Builder{}
 	vec := b.Input(p.vec)

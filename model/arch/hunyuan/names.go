@@ -12,14 +12,14 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// kernel is the shape of the patches' weight in files.
+// kernel returns the shape of the patch embedding's weight in files.
 func kernel(d, channels int64) tensor.Shape { return tensor.Shape{d, channels, 1, patch, patch} }
 
-// patches says whether a kernel's last dimensions are this family's.
+// patches reports whether s equals the last dimensions of this family's kernel.
 func patches(s tensor.Shape) bool { return slices.Equal(s, kernel(1, 1)[2:]) }
 
-// tencent are parts of names of Tencent's files and of GGUF files, and ComfyUI's for
-// them (ComfyUI comfy/supported_models.py, HunyuanVideo).
+// tencent returns pairs of name fragments: the spelling in Tencent's and GGUF files, then ComfyUI's (ComfyUI
+// comfy/supported_models.py, HunyuanVideo).
 func tencent() []string {
 	return []string{
 		"txt_in.t_embedder.mlp.0.", "txt_in.t_embedder.in_layer.", "txt_in.t_embedder.mlp.2.", "txt_in.t_embedder.out_layer.",
@@ -32,11 +32,10 @@ func tencent() []string {
 	}
 }
 
-// ownName is the graph's name of a tensor of Tencent's files, or of ComfyUI's since
-// February 2026.
+// ownName translates a tensor name to the graph's. It accepts Tencent's names, and ComfyUI's since February 2026.
 func ownName(name string) string { return strings.NewReplacer(tencent()...).Replace(name) }
 
-// Names are those of diffusers, and the layers that LoRAs call as Tencent does.
+// Names returns diffusers' names, and Tencent's names for the layers, which LoRAs use.
 func (f Model) Names() arch.Names {
 	n := arch.Names{
 		Diffusers: f.diffusers(), Parts: map[string]arch.Slice{},
@@ -70,11 +69,11 @@ func (f Model) Names() arch.Names {
 	return n
 }
 
-// refiner begins the names of a block of the text's refiner.
+// refiner returns the name prefix of block i of the text refiner.
 func refiner(i int) string { return fmt.Sprintf("txt_in.individual_token_refiner.blocks.%d.", i) }
 
-// diffusers says where every weight comes from under diffusers' names
-// (transformer_hunyuan_video.py), which are FLUX.1's for the two runs of blocks.
+// diffusers returns the source of every weight in a file with diffusers' names (transformer_hunyuan_video.py). The
+// two runs of blocks have FLUX.1's names.
 func (f Model) diffusers() arch.Sources {
 	d := f.Hidden
 	out := arch.StreamBlocks(d, f.headSize(), f.MLP, f.Double, f.Single)

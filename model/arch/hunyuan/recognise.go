@@ -7,13 +7,12 @@ import (
 	"github.com/distorch/distorch/model/arch"
 )
 
-// Markers are a norm of the text's refiner, under ComfyUI's and Tencent's names and
-// under diffusers'.
+// Markers returns a norm of the text refiner under two names: ComfyUI's and Tencent's, and diffusers'.
 func (Family) Markers() []string {
 	return []string{"txt_in.individual_token_refiner.blocks.0.norm1.weight", "context_embedder.token_refiner.refiner_blocks.0.norm1.weight"}
 }
 
-// Claims is ComfyUI's own test.
+// Claims reports whether the tensors belong to this family, by ComfyUI's test.
 func (family Family) Claims(own map[string]arch.Tensor) bool {
 	for _, marker := range family.Markers() {
 		if _, ok := own[marker]; ok {
@@ -23,7 +22,7 @@ func (family Family) Claims(own map[string]arch.Tensor) bool {
 	return false
 }
 
-// relatives are models with the same text refiner, by what they add to its names.
+// relatives lists other models with the same text refiner, each with a tensor prefix that identifies it.
 func relatives() [][2]string {
 	return [][2]string{
 		{"vision_in.", "HunyuanVideo 1.5"},
@@ -53,8 +52,8 @@ func (family Family) Recognise(file arch.File) (*arch.Recognised, error) {
 	return r, nil
 }
 
-// variant is what people call such a model. The second image to video model has the
-// shapes of the text to video model.
+// variant returns the model's display name. The second image-to-video model has the shapes of the text-to-video
+// model.
 func (f Model) variant() string {
 	switch f.Concat {
 	case 0:
@@ -65,7 +64,7 @@ func (f Model) variant() string {
 	return "SkyReels image to video"
 }
 
-// names are those of the tensors whose shapes tell hyper-parameters.
+// names lists the tensors whose shapes determine the hyper-parameters.
 type names struct{ img, txt, vector, mlp, norm, last, guidance, double, single string }
 
 func ownNames() names {

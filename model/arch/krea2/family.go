@@ -25,18 +25,18 @@ const (
 // Family is Krea 2.
 type Family struct{}
 
-// Name is "krea2".
+// Name returns "krea2".
 func (Family) Name() string { return name }
 
-// Title is "Krea 2".
+// Title returns "Krea 2".
 func (Family) Title() string { return title }
 
-// Params reads a Model.
+// Params parses stored hyper-parameters into a Model.
 func (Family) Params(values map[string]string) (arch.Params, error) {
 	return arch.ReadParams[Model](values)
 }
 
-// Smallest has one block of each kind.
+// Smallest returns a model with one block of each kind.
 func (Family) Smallest() arch.Params {
 	return Model{
 		Channels: 16, Hidden: 32, Heads: 2, KVHeads: 1, MLP: 128, Blocks: 1,
@@ -44,7 +44,7 @@ func (Family) Smallest() arch.Params {
 	}
 }
 
-// Published are the sizes that both models have; Turbo takes one forward a step.
+// Published returns Turbo and Raw, which have the same sizes. Turbo takes one forward per step.
 func (Family) Published() []arch.Published {
 	of := func(variant, title string, branches int) arch.Published {
 		return arch.Published{
@@ -59,8 +59,8 @@ func (Family) Published() []arch.Published {
 	return []arch.Published{of("turbo", title+" Turbo", 1), of("raw", title+" Raw", 2)}
 }
 
-// Traits are Krea 2's: WAN's latents of one frame, and the noise levels of
-// ModelSamplingFlux at mu 1.15 (ComfyUI comfy/supported_models.py).
+// Traits returns WAN's latents with one frame, and the noise levels of ModelSamplingFlux at mu 1.15 (ComfyUI
+// comfy/supported_models.py).
 func (f Model) Traits() arch.Traits {
 	latent := arch.WAN21(1)
 	latent.Channels = f.Channels
@@ -75,12 +75,12 @@ func (f Model) Traits() arch.Traits {
 	}
 }
 
-// Widen refuses: no LoRA makes a layer of Krea 2 wider.
+// Widen returns an error, because no LoRA widens a layer of Krea 2.
 func (f Model) Widen(weight string, to tensor.Shape) (arch.Params, error) {
 	return nil, arch.Unsupported("variant", "weight %s cannot become %v", arch.Quote(weight), to)
 }
 
-// Check bounds hyper-parameters that someone else wrote.
+// Check validates hyper-parameters from an untrusted source.
 func (f Model) Check() error {
 	beyond := func(most int64, ns ...int64) bool {
 		return slices.ContainsFunc(ns, func(n int64) bool { return n < 1 || n > most })

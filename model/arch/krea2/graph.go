@@ -11,24 +11,22 @@ import (
 	"github.com/distorch/distorch/model/graph"
 )
 
-// Model holds the hyper-parameters of a Krea 2 transformer (ComfyUI
-// comfy/ldm/krea2/model.py, diffusers transformer_krea2.py): blocks over one stream
-// of text, picture and references. The text comes as the states of several layers of
-// its encoder, which blocks of its own merge.
+// Model holds the hyper-parameters of a Krea 2 transformer (ComfyUI comfy/ldm/krea2/model.py, diffusers
+// transformer_krea2.py). Its blocks process one stream of text, image and references. The text arrives as the
+// states of several encoder layers, which separate blocks merge.
 //
-// A request brings x [B,Channels,1,h,w] and timestep [B] with every forward and, as
-// conditioning, context [B,S_txt,Layers·Text] and ref.0 … ref.3 [B,Channels,1,h_k,w_k],
-// which cost nothing unless they are there.
+// Every forward takes x [B,Channels,1,h,w] and timestep [B]. The conditioning is context [B,S_txt,Layers·Text] and
+// ref.0 … ref.3 [B,Channels,1,h_k,w_k]. Absent references cost nothing.
 type Model struct {
 	Channels int64 `json:"channels"` // of the latent
 	Hidden   int64 `json:"hidden"`   // D
 	Heads    int64 `json:"heads"`    // of queries
-	KVHeads  int64 `json:"kv_heads"` // of keys and values, each for as many of queries
-	MLP      int64 `json:"mlp"`      // width of the feed-forward layers, behind the gate
+	KVHeads  int64 `json:"kv_heads"` // of keys and values, for grouped-query attention
+	MLP      int64 `json:"mlp"`      // width of the feed-forward layers, after the gate
 	Blocks   int64 `json:"blocks"`   //
 
 	Layers      int64 `json:"text_layers"`   // of the text encoder
-	Text        int64 `json:"text"`          // width of each
+	Text        int64 `json:"text"`          // width of each layer
 	TextHeads   int64 `json:"text_heads"`    //
 	TextKVHeads int64 `json:"text_kv_heads"` //
 	TextMLP     int64 `json:"text_mlp"`      //
@@ -40,35 +38,35 @@ const (
 	patch     = 2
 	theta     = 1000
 	timeScale = 1000
-	pixels    = 8 // per latent cell and direction
-	refs      = 4 // reference latents that a request may bring
+	pixels    = 8 // pixels per latent cell in each direction
+	refs      = 4 // maximum number of reference latents
 	eps       = 1e-5
-	embedding = 256 // width of that of a noise level
+	embedding = 256 // width of a noise level's embedding
 	tables    = 6   // vectors of a block's modulation
 )
 
-// methods are what ComfyUI calls the ways to place references, in the order of the
-// word ref_method. All place them alike here; clean takes them at noise level 0.
+// methods returns ComfyUI's names of the reference methods, indexed by the parameter ref_method. All give the same
+// positions here. The method clean also sets the references' noise level to 0.
 func methods() []string { return []string{"index", "index_timestep_zero", "offset", "uxo"} }
 
-const clean = 1 // in methods
+const clean = 1 // index in methods
 
-// refNoise is what is left of the noise level for references.
+// refNoise returns the factor, 0 or 1, that scales the noise level for references.
 func refNoise() graph.Expr {
 	word := graph.D("ref_method")
 	return graph.IfGreater(word, graph.Int(clean-1), graph.IfGreater(word, graph.Int(clean), graph.Int(1), graph.Int(0)), graph.Int(1))
 }
 
-// Arch is "krea2".
+// Arch returns "krea2".
 func (f Model) Arch() string { return name }
 
-// heads are those of an attention.
+// heads describes the heads of one attention layer.
 type heads struct{ queries, keys, size int64 }
 
 func (f Model) ofAll() heads  { return heads{f.Heads, f.KVHeads, f.Hidden / f.Heads} }
 func (f Model) ofText() heads { return heads{f.TextHeads, f.TextKVHeads, f.Text / f.TextHeads} }
 
-// parts are what the graphs of one model share.
+// parts holds the values and constants that the graphs of one model share.
 type parts struct {
 	Model
 	x, timestep, context   graph.Value
@@ -78,7 +76,7 @@ type parts struct {
 	requests, left         graph.Constant
 }
 
-// own counts the tokens that have the picture's noise level: the text's and its own.
+// own counts the tokens at the image's noise level: the text's and the image's.
 func own() graph.Expr { return graph.Sum(graph.D("S_txt"), graph.D("S_x")) }
 
 func (f Model) shared() parts {
@@ -114,8 +112,8 @@ func (f Model) shared() parts {
 	return p
 }
 
-// dims are the dimensions. H2 and W2 are rows and columns of tokens; S_x counts the
-// picture's, S_ref those of its references, S_img both.
+// dims returns the dimensions. H2 and W2 are the rows and columns of tokens. S_x counts the image's tokens, S_ref
+// the references' and S_img both.
 func dims() []graph.Dim {
 	out := []graph.Dim{
 		layers.Batch(), layers.TextTokens(),
@@ -138,7 +136,7 @@ func dims() []graph.Dim {
 	)
 }
 
-// Build writes the model as a graph.
+// Build returns the model's computation graph.
 func (f Model) Build(arch.Options) *graph.Model {
 	p := f.shared()
 	return layers.Finish(&graph.Model{
@@ -154,8 +152,8 @@ func (f Model) Build(arch.Options) *graph.Model {
 	})
 }
 
-// head makes the stream, the modulation of all blocks for each noise level, and the
-// embedded noise level of each request, which the last layer takes.
+// head computes the stream, the blocks' shared modulation for each noise level, and each request's embedded noise
+// level for the last layer.
 func (p parts) head() graph.Graph {
 	b := &layers.Builder{}
 	x, timestep, context := b.Input(p.x), b.Input(p.timestep), b.Input(p.context)
@@ -180,12 +178,12 @@ func (p parts) head() graph.Graph {
 	return b.Graph
 }
 
-// levels parts what there is for each noise level: that of requests and of references.
+// levels splits x, which has one row per noise level, into the requests' rows and the references' rows.
 func (p parts) levels(b *layers.Builder, name string, x layers.Val) []layers.Val {
 	return b.Split(x, 0, []string{name + ".x", name + ".ref"}, graph.D("B"), layers.RefLevels())
 }
 
-// text merges the layers of each token, then lets the tokens see each other.
+// text merges the encoder layers of each token, then runs self-attention over the tokens.
 func (p parts) text(b *layers.Builder, context layers.Val) layers.Val {
 	batch, n, width := graph.D("B"), graph.D("S_txt"), graph.Int(p.Text)
 	each := graph.Product(batch, n)
@@ -202,7 +200,7 @@ func (p parts) text(b *layers.Builder, context layers.Val) layers.Val {
 	return x
 }
 
-// textBlocks have no positions and no modulation.
+// textBlocks builds n blocks without positions or modulation.
 func (p parts) textBlocks(b *layers.Builder, kind string, n int64, x layers.Val) layers.Val {
 	b.Unbiased = true
 	defer func() { b.Unbiased, b.Prefix = false, "" }()
@@ -219,15 +217,15 @@ func (p parts) textBlocks(b *layers.Builder, kind string, n int64, x layers.Val)
 	return x
 }
 
-// norm has its weight, over the last n elements, stored less 1.
+// norm builds an RMS norm over the last n elements. Files store its weight minus 1.
 func norm(b *layers.Builder, name, weight string, n int64, x layers.Val) layers.Val {
 	out := b.RMSNorm(name, weight+".scale", eps, n, x)
 	b.Graph.Nodes[len(b.Graph.Nodes)-1].Attrs.Plus1 = true
 	return out
 }
 
-// attention of x [B,S,D] is gated for each element; with a rotation, cos and sin, it
-// knows positions.
+// attention builds self-attention over x [B,S,D] with an elementwise output gate. rotation holds the optional
+// rotary tables cos and sin.
 func attention(b *layers.Builder, weights string, h heads, x layers.Val, rotation ...layers.Val) layers.Val {
 	s, d := b.Graph.Values[x].Shape, h.queries*h.size
 	project := func(name string, n int64) layers.Val {
@@ -267,7 +265,7 @@ func (p parts) block() graph.Graph {
 	const weights = "blocks.{i}."
 	table := b.Table("table", weights+"mod.lin", b.Constant(p.first), 1, tables, p.Hidden)
 	mod = b.Like(graph.OpAdd, graph.Attrs{}, "mod.block", mod, b.Reshape("table.row", layers.Shape(graph.Int(1), graph.Int(tables*p.Hidden)), table))
-	var mods [][]layers.Val // of the picture's noise level, then of references'
+	var mods [][]layers.Val // for the image's noise level, then for the references'
 	for i, m := range p.levels(b, "mod", mod) {
 		mods = append(mods, b.Chunks(fmt.Sprintf("mod%d", i), p.Hidden, m, "scale1", "shift1", "gate1", "scale2", "shift2", "gate2"))
 	}
@@ -280,7 +278,7 @@ func (p parts) block() graph.Graph {
 	return b.Graph
 }
 
-// modulated is norm(x)·(1+scale)+shift, by the chunks from first on.
+// modulated computes norm(x)·(1+scale)+shift. first is the index of the scale chunk.
 func (p parts) modulated(b *layers.Builder, name string, x layers.Val, mods [][]layers.Val, first int) layers.Val {
 	parts := b.Apart(name+".of", own(), norm(b, name, "blocks.{i}."+name, p.Hidden, x))
 	for i, m := range mods {
@@ -289,7 +287,7 @@ func (p parts) modulated(b *layers.Builder, name string, x layers.Val, mods [][]
 	return b.Together(name+".modulated", graph.D("S"), parts)
 }
 
-// gated is x + gate·y, by that chunk.
+// gated computes x + gate·y. chunk is the index of the gate.
 func (p parts) gated(b *layers.Builder, name string, x, y layers.Val, mods [][]layers.Val, chunk int) layers.Val {
 	xs, ys := b.Apart(name+".to", own(), x), b.Apart(name+".of", own(), y)
 	for i, m := range mods {
@@ -298,7 +296,7 @@ func (p parts) gated(b *layers.Builder, name string, x, y layers.Val, mods [][]l
 	return b.Together(name, graph.D("S"), xs)
 }
 
-// tail takes the picture's own tokens back to the latent.
+// tail projects the image's tokens back to the latent.
 func (p parts) tail() graph.Graph {
 	b := &layers.Builder{}
 	stream, time := b.Input(p.stream), b.Input(p.time)

@@ -11,13 +11,12 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Markers are the weights that merge the text encoder's layers, under ComfyUI's and
-// diffusers names.
+// Markers returns the weight that merges the text encoder's layers, under ComfyUI's and diffusers' names.
 func (Family) Markers() []string {
 	return []string{"txtfusion.projector.weight", "text_fusion.projector.weight"}
 }
 
-// Claims looks for the blocks that merge the text encoder's layers.
+// Claims reports whether there are blocks that merge the text encoder's layers.
 func (Family) Claims(own map[string]arch.Tensor) bool {
 	return arch.Has(own, "txtfusion.") || arch.Has(own, "text_fusion.")
 }
@@ -35,13 +34,13 @@ func (family Family) Recognise(file arch.File) (*arch.Recognised, error) {
 	return r, nil
 }
 
-// names are what files call the parts of a model. Blocks of text have those of a block
-// but for its table.
+// names holds one naming scheme for a model's layers. Text blocks have the same names as other blocks, but no
+// table.
 type names struct {
 	first, mod, merge              string
 	time, text                     [2]string // linears
 	textNorm                       string
-	layers, tokens, block          string // in front of a block's number
+	layers, tokens, block          string // prefixes of a block's number
 	table, prenorm, postnorm       string
 	q, k, v, gate, out             string
 	qNorm, kNorm                   string
@@ -59,7 +58,7 @@ func ownNames() names {
 	}
 }
 
-// diffusersNames are those of transformer_krea2.py.
+// diffusersNames returns the names of transformer_krea2.py.
 func diffusersNames() names {
 	return names{
 		first: "img_in", mod: "time_mod_proj", merge: "text_fusion.projector", time: [2]string{"time_embed.linear_1", "time_embed.linear_2"}, text: [2]string{"txt_in.linear_1", "txt_in.linear_2"}, textNorm: "txt_in.norm.weight",
@@ -107,8 +106,8 @@ func (family Family) model(file arch.File, n names) (f Model, err error) {
 	return f, nil
 }
 
-// tensors are the model's in a file that has names n, with their rows, in one order
-// for all names.
+// tensors lists the model's tensors under the names n, with their row counts. The order is the same for every
+// naming scheme.
 func (f Model) tensors(n names) (out []arch.Slice) {
 	add := func(name string, rows int64) { out = append(out, arch.Slice{Tensor: name, Rows: rows}) }
 	linear := func(name string, rows int64) { add(name+".weight", rows) }
@@ -156,7 +155,7 @@ func (f Model) tensors(n names) (out []arch.Slice) {
 	return out
 }
 
-// diffusers says where every weight comes from under diffusers' names.
+// diffusers returns the source of every weight in a file with diffusers' names.
 func (f Model) diffusers() map[string]arch.Source {
 	out, others := map[string]arch.Source{}, f.tensors(diffusersNames())
 	for i, own := range f.tensors(ownNames()) {
@@ -165,8 +164,7 @@ func (f Model) diffusers() map[string]arch.Source {
 	return out
 }
 
-// Names are those of diffusers, which trainers of LoRAs use too, some without the
-// number behind to_out.
+// Names returns diffusers' names, which LoRA trainers also use. Some trainers omit the number after to_out.
 func (f Model) Names() arch.Names {
 	n := arch.Names{
 		Diffusers: f.diffusers(), Parts: map[string]arch.Slice{},

@@ -12,12 +12,12 @@ import (
 
 // Rows of a block's table.
 const (
-	shift1, scale1, gate1 = 0, 1, 2 // of a stream's attention to itself
-	shift2, scale2, gate2 = 3, 4, 5 // of its feed-forward layer
-	shift3, scale3, gate3 = 6, 7, 8 // of its attention to the text
+	shift1, scale1, gate1 = 0, 1, 2 // for self-attention
+	shift2, scale2, gate2 = 3, 4, 5 // for the feed-forward layer
+	shift3, scale3, gate3 = 6, 7, 8 // for cross-attention to the text
 )
 
-// walk is a stream on its way through a graph.
+// walk holds a stream's current values while a graph is built.
 type walk struct {
 	*stream
 	b      *builder
@@ -28,17 +28,17 @@ type walk struct {
 	turned turned
 }
 
-// each are the rows [B·tokens,w] of a table [levels,w] that the tokens have.
+// each gathers every token's row of a table [levels,w], giving [B·tokens,w].
 func (w *walk) each(name string, table layers.Val) layers.Val {
 	return w.b.take(name, w.at, table, graph.Product(graph.D("B"), w.tokens), graph.Int(w.width))
 }
 
-// alone reads x [B,tokens,w] as tokens, each with modulation of its own.
+// alone reshapes x [B,tokens,w] into a batch of single tokens, so that each has its own modulation.
 func (w *walk) alone(name string, x layers.Val) layers.Val {
 	return w.b.Reshape(name, layers.Shape(graph.Product(graph.D("B"), w.tokens), graph.Int(1), graph.Int(w.width)), x)
 }
 
-// modulated is normed·(1+scale)+shift.
+// modulated computes normed·(1+scale)+shift.
 func (w *walk) modulated(name string, normed, scale, shift layers.Val) layers.Val {
 	name = w.tap + "." + name
 	y := w.b.Like(graph.OpModulate, graph.Attrs{}, name+".tokens", w.alone(name+".x", normed), w.each(name+".scale", scale), w.each(name+".shift", shift))
@@ -52,7 +52,7 @@ func (w *walk) gated(name string, fused bool, gate, y layers.Val) {
 	w.x = w.b.Reshape(name, w.state.Shape, x)
 }
 
-// tables are the file's table [k,w] and one of noise levels [n,k·w], added, by rows.
+// tables adds the stored table [k,w] to the noise levels' table [n,k·w], and splits the sum into its k rows.
 func (w *walk) tables(name, weight string, k int64, of layers.Val) []layers.Val {
 	sum := w.b.Like(graph.OpAdd, graph.Attrs{}, w.tap+"."+name, of, w.b.row(weight, k, w.width))
 	if k == 1 {
@@ -97,7 +97,7 @@ func (p *parts) block(c constants) graph.Graph {
 	return b.Graph
 }
 
-// weighed are the features that a request with weighed guides gives heads.
+// weighed holds the extra head features that implement a request's guide weights.
 type weighed struct{ asking, asked, muted, listening layers.Val }
 
 func (p *parts) weights(b *builder) weighed {
@@ -114,7 +114,7 @@ func (p *parts) weights(b *builder) weighed {
 	return weighed{of(p.asking, p.Heads), of(p.asked, p.Heads), of(p.muted, p.Voices), b.Reshape("listening", layers.Shape(n, u, h, more), ones)}
 }
 
-// itself is a stream's attention to itself.
+// itself builds a stream's self-attention.
 func (p *parts) itself(s *walk, skip layers.Val, w weighed) {
 	b := s.b
 	y := s.modulated("mod1", b.plainNorm(s.tap+".norm1", s.x), s.table[scale1], s.table[shift1])
@@ -127,7 +127,7 @@ func (p *parts) itself(s *walk, skip layers.Val, w weighed) {
 	s.gated("attended", true, s.table[gate1], b.attend(a, q, k))
 }
 
-// told is a stream's attention to the text.
+// told builds a stream's cross-attention to the text.
 func (p *parts) told(s *walk, text layers.Val) {
 	b := s.b
 	y := b.plainNorm(s.tap+".norm3", s.x)
@@ -145,12 +145,12 @@ func (p *parts) told(s *walk, text layers.Val) {
 	s.x = b.Like(graph.OpAdd, graph.Attrs{}, s.tap+".told", s.x, y)
 }
 
-// cross lets the video hear the sound, then the sound see the video as it is by then
-// (ComfyUI of August 2026; Lightricks' own code has it see the video of before).
+// cross builds attention from the video to the audio, then from the audio to the updated video. This follows
+// ComfyUI of August 2026. Lightricks' code attends to the video before its update.
 func (p *parts) cross(b *builder, v, a *walk, links []layers.Val, w weighed) {
 	time := b.split(v.place, 1, "video.place", graph.Int(1), graph.Int(2))[0]
 	when := b.turn("rope.XV", time, v.tokens, 1, a.width, a.heads)
-	b.Tap("rope.XU.cos", graph.TapAsIs, a.turned.cos) // the sound's places are the same
+	b.Tap("rope.XU.cos", graph.TapAsIs, a.turned.cos) // the audio's positions are the same as in self-attention
 	b.Tap("rope.XU.sin", graph.TapAsIs, a.turned.sin)
 	heard := b.plainNorm("audio.heard", a.x)
 	tables, gates := map[*walk][]layers.Val{}, map[*walk]layers.Val{}
@@ -168,8 +168,8 @@ func (p *parts) cross(b *builder, v, a *walk, links []layers.Val, w weighed) {
 	link("video_to_audio_attn", v, a, seen("sees", a, heard, 2, &a.turned, w.listening), seen("is_seen", v, b.plainNorm("video.seen.norm", v.x), 2, &when, w.muted))
 }
 
-// linked are the tables by which a stream takes part in what goes between the two, and
-// the gate of what it takes in: 0 where a request has no such link.
+// linked returns a stream's modulation tables for attention between video and audio, and the gate of its result.
+// The gate is 0 if the request disables that direction.
 func (w *walk) linked(levels, gate, link layers.Val) ([]layers.Val, layers.Val) {
 	b, width := w.b, w.width
 	table := b.split(b.row(blocks+"scale_shift_table_a2v_ca_"+w.tap, 5, width), 1, w.tap+".linked", graph.Int(4*width), graph.Int(width))
@@ -179,7 +179,7 @@ func (w *walk) linked(levels, gate, link layers.Val) ([]layers.Val, layers.Val) 
 	return each, b.Like(graph.OpMul, graph.Attrs{}, w.tap+".linked.open", open, link)
 }
 
-// tail takes both streams back to their latents, one after the other.
+// tail projects both streams back to their latents and concatenates them.
 func (p *parts) tail(c constants) graph.Graph {
 	b := newBuilder(c)
 	n := graph.D("B")
@@ -204,7 +204,7 @@ func (p *parts) tail(c constants) graph.Graph {
 	return b.Graph
 }
 
-// seen is the video's latent [B,C,S], 0 where a token is none.
+// seen returns the video's latent [B,C,S]. It is 0 for masked tokens.
 func (p *parts) seen(b *builder, x layers.Val) layers.Val {
 	x = b.Linear("proj_out", "proj_out", p.Channels, p.Hidden, x)
 	x = b.Like(graph.OpMul, graph.Attrs{}, "proj_out.kept", x, b.Input(p.keep))
@@ -212,7 +212,7 @@ func (p *parts) seen(b *builder, x layers.Val) layers.Val {
 	return b.Node(graph.OpTranspose, graph.Attrs{Perm: []int{0, 2, 1}}, "video.latent", graph.Compute, layers.Shape(graph.D("B"), graph.Int(p.Channels), p.video.tokens), x)
 }
 
-// played is the sound's latent [B,8,Ta,16], without the reference before it.
+// played returns the audio's latent [B,8,Ta,16], without the leading reference.
 func (p *parts) played(b *builder, x layers.Val) layers.Val {
 	n, steps := graph.D("B"), graph.D("Ta")
 	x = b.Linear("audio_proj_out.all", "audio_proj_out", soundFeatures, p.Sound, x)

@@ -25,23 +25,23 @@ const (
 // Family is LTX-2.
 type Family struct{}
 
-// Name is "ltx2".
+// Name returns "ltx2".
 func (Family) Name() string { return name }
 
-// Title is "LTX-2".
+// Title returns "LTX-2".
 func (Family) Title() string { return title }
 
-// Params reads a Model.
+// Params parses stored hyper-parameters into a Model.
 func (Family) Params(values map[string]string) (arch.Params, error) {
 	return arch.ReadParams[Model](values)
 }
 
-// Smallest is a model of one block without connectors.
+// Smallest returns a model with one block and no connectors.
 func (Family) Smallest() arch.Params {
 	return Model{Channels: 16, Hidden: 64, Heads: 2, Sound: 32, Voices: 2, Blocks: 1}
 }
 
-// Published are the sizes of Lightricks' models.
+// Published returns the sizes of Lightricks' models.
 func (Family) Published() []arch.Published {
 	first := Model{
 		Channels: 128, Hidden: 4096, Heads: 32, Sound: 2048, Voices: 32, Blocks: 48, Caption: 3840,
@@ -61,8 +61,8 @@ func (Family) Published() []arch.Published {
 	return []arch.Published{of("ltx-2", "LTX-2", first), of("ltx-2.3", "LTX-2.3", later), of("ltx-2.5", "LTX-2.5", last)}
 }
 
-// Traits are LTX-2's: latents that are not scaled, and the noise levels of
-// ModelSamplingFlux at shift 2.37 (ComfyUI comfy/supported_models.py).
+// Traits returns unscaled latents, and the noise levels of ModelSamplingFlux at shift 2.37 (ComfyUI
+// comfy/supported_models.py).
 func (f Model) Traits() arch.Traits {
 	t := arch.Traits{
 		Latent:   arch.Latent{Channels: f.Channels, Scale: 1, Pixels: cell, Frames: frames},
@@ -96,18 +96,17 @@ func number(b bool) int64 {
 	return 0
 }
 
-// together is the latent of the sound, 25 steps a second, of a video at 25 frames a
-// second.
+// together returns the shape of the audio latent. It has 25 steps per second, for a video of 25 frames per second.
 func together(frames int) []tensor.Shape {
 	return []tensor.Shape{{1, soundChannels, int64(frames), soundBins}}
 }
 
-// Widen refuses: no LoRA makes a layer of LTX-2 wider.
+// Widen returns an error, because no LoRA widens a layer of LTX-2.
 func (f Model) Widen(weight string, to tensor.Shape) (arch.Params, error) {
 	return nil, arch.Unsupported("variant", "weight %s cannot become %v", arch.Quote(weight), to)
 }
 
-// Check bounds hyper-parameters that someone else wrote.
+// Check validates hyper-parameters from an untrusted source.
 func (f Model) Check() error {
 	sound := func(width, heads int64) bool {
 		return heads >= 1 && width >= 6 && width <= arch.MaxWidth && width%heads == 0 && width/heads%2 == 0

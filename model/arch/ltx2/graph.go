@@ -11,39 +11,36 @@ import (
 	"github.com/distorch/distorch/model/graph"
 )
 
-// Model holds the hyper-parameters of an LTX-2 transformer (ComfyUI
-// comfy/ldm/lightricks/av_model.py, diffusers transformer_ltx2.py): a stream of the
-// video's tokens and one of the sound's, which look at each other in every block.
+// Model holds the hyper-parameters of an LTX-2 transformer (ComfyUI comfy/ldm/lightricks/av_model.py, diffusers
+// transformer_ltx2.py). It has a video stream and an audio stream, which attend to each other in every block.
 //
-// A request brings context [B,L,…] as conditioning, the text as its encoder gives it,
-// or as the connectors do for a model without them. A model with connectors also takes
-// connected_context [B,P,…] in place of context: text that has already passed them.
-// Everything else comes with every step and is made by inputs, which see.
+// The conditioning is context [B,L,…], the text encoder's output. For a model without connectors, it is the
+// connectors' output. A model with connectors also accepts connected_context [B,P,…] instead, which is text that
+// has already passed them. All other inputs are sent with every step, and the function inputs computes them.
 type Model struct {
 	Channels int64 `json:"channels"`    // of the video's latent
 	Hidden   int64 `json:"hidden"`      // width of the video's stream
 	Heads    int64 `json:"heads"`       //
-	Sound    int64 `json:"sound"`       // width of the sound's stream
-	Voices   int64 `json:"sound_heads"` // heads of its attention, and of that between the streams
+	Sound    int64 `json:"sound"`       // width of the audio stream
+	Voices   int64 `json:"sound_heads"` // heads of the audio's attention, and of attention between the streams
 	Blocks   int64 `json:"blocks"`      //
-	// Told says that the text is modulated by the noise level (2.3 and later).
+	// Told is set if the noise level modulates the text (2.3 and later).
 	Told bool `json:"text_modulated"`
-	// Gated attention has a gate for each head.
+	// Gated is set if attention has a gate for each head.
 	Gated bool `json:"gated"`
-	// Caption is the width of the text features that the transformer itself projects
-	// (2.0), else 0.
+	// Caption is the width of the text features if the transformer projects them itself (2.0), and 0 otherwise.
 	Caption int64 `json:"caption"`
-	// Unbiased says that the video's feed-forward layers have no bias (2.5).
+	// Unbiased is set if the video's feed-forward layers have no bias (2.5).
 	Unbiased bool `json:"unbiased"`
-	// Marked frames that are pictures of their own have an embedding (2.5).
+	// Marked is set if keyframes, which encode a single image, have an embedding (2.5).
 	Marked bool `json:"keyframes"`
-	// Video and Audio make text of what the encoder gives for each of the streams.
+	// Video and Audio convert the text encoder's output into each stream's text.
 	Video Connector `json:"video_connector"`
 	Audio Connector `json:"audio_connector"`
 }
 
-// Connector is a small transformer over the text (ComfyUI
-// comfy/ldm/lightricks/embeddings_connector.py). Without layers there is none.
+// Connector is a small transformer over the text (ComfyUI comfy/ldm/lightricks/embeddings_connector.py). A model
+// without connectors has 0 Layers.
 type Connector struct {
 	Width  int64 `json:"width"`
 	Heads  int64 `json:"heads"`
@@ -53,55 +50,54 @@ type Connector struct {
 
 const (
 	cell      = 32 // pixels of a latent cell in each direction
-	frames    = 8  // of a latent cell
+	frames    = 8  // video frames per latent frame
 	theta     = 10000
 	timeScale = 1000
 	eps       = 1e-6
 	epsHeads  = 1e-5 // of the norms of queries and keys
-	wider     = 4    // times that a feed-forward layer is
+	wider     = 4    // expansion factor of a feed-forward layer
 
 	soundChannels, soundBins = 8, 16
 	soundFeatures            = soundChannels * soundBins
 
-	registers = 128  // rows that a connector puts behind the text
-	textRows  = 1024 // that there are then, at least
+	registers = 128  // learned rows that a connector appends to the text
+	textRows  = 1024 // minimum length of the text with registers
 	textReach = 4096 // positions that a connector was trained with
 
-	// levels are the noise levels that tokens of one forward may have; the first are
-	// the highest of each sample.
+	// levels is the maximum number of distinct noise levels in one forward. The first ones are each sample's
+	// highest.
 	levels = 16
-	// ring is how many blocks a request can tell apart, one after another.
+	// ring is the number of consecutive blocks that a request can address individually.
 	ring = 128
-	// bias are the features that queries and keys have more where a request weighs
-	// guides.
+	// bias is the number of extra query and key features in a request with guide weights.
 	bias = 8
 )
 
-// Arch is "ltx2".
+// Arch returns "ltx2".
 func (f Model) Arch() string { return name }
 
-// stream is what the graphs of the video or the sound share.
+// stream holds the values of the video or the audio that all graphs share.
 type stream struct {
 	prefix       string // of weights
-	tap          string // ends names of inner values
+	tap          string // suffix in the names of intermediate values
 	width, heads int64
-	axes         int64 // along which tokens have places
+	axes         int64 // number of position axes
 	tokens       graph.Expr
 	connector    Connector
 	unbiased     bool
 
 	times, rows, gate                            graph.Value // inputs
-	state, table, embedded, prompt, cross, hears graph.Value // travelling, but for state; hears is the gate of what it hears
+	state, table, embedded, prompt, cross, hears graph.Value // all but state pass between stages unchanged. hears gates attention to the other stream.
 	text, at, places                             graph.Value
 }
 
-// parts are what the graphs of one model share.
+// parts holds the values and constants that the graphs of one model share.
 type parts struct {
 	Model
 	video, audio               *stream
-	rows                       graph.Expr // of the text in blocks
+	rows                       graph.Expr // text length in the blocks
 	x, sound, reference        graph.Value
-	tokens, heard              graph.Value // of the video: places and marks; of the sound: places
+	tokens, heard              graph.Value // the video's positions and flags, and the audio's positions
 	context, connected         graph.Value
 	linked, links              graph.Value
 	guides, skip, skips        graph.Value
@@ -113,7 +109,7 @@ func value(kind graph.Kind, name string, s ...graph.Expr) graph.Value {
 	return graph.Value{Name: name, Kind: kind, Shape: s}
 }
 
-// given is an input of every step.
+// given returns an input that is sent with every step.
 func given(name string, s ...graph.Expr) graph.Value {
 	v := value(graph.F32, name, s...)
 	v.PerStep = true
@@ -132,7 +128,7 @@ func (f Model) stream(p *parts, prefix, tap string, width, heads, axes int64, to
 	}
 }
 
-// modulations are the rows of a block's table.
+// modulations returns the number of rows in a block's table.
 func (f Model) modulations() int64 {
 	if f.Told {
 		return 9
@@ -140,7 +136,7 @@ func (f Model) modulations() int64 {
 	return 6
 }
 
-// textWidth is that of the encoder's features, or of the connectors'.
+// textWidth returns the width of context: the encoder's features, or the connectors'.
 func (f Model) textWidth() int64 {
 	if f.Video.Layers > 0 && f.Caption > 0 {
 		return f.Video.Width // which both connectors read
@@ -183,18 +179,18 @@ func (f Model) shared() *parts {
 	return p
 }
 
-// marks are the columns of video.tokens: a place in time, row and column, whether the
-// frame is a picture of its own, and whether the token is one.
+// marks is the number of columns of video.tokens: time, row, column, a keyframe flag, and a flag that is 0 for
+// masked tokens.
 const marks = 5
 
-// maxBatch bounds the samples of a forward.
+// maxBatch is the maximum number of samples in a forward.
 const maxBatch = 8
 
 func (f Model) dims() []graph.Dim {
 	heard := graph.Sum(graph.D("R"), graph.D("Ta"))
-	steps := graph.Product(graph.Int(frames), graph.D("T")) // 25 a second, of a video of as many frames
+	steps := graph.Product(graph.Int(frames), graph.D("T")) // one audio step per video frame, at 25 per second
 	text := []graph.Dim{{Name: "L", Min: 1, Max: 8192, Request: "text_tokens", Unit: 1}}
-	// N counts the rows that pass the connectors: the text and the registers behind it.
+	// N counts the rows that pass the connectors: the text and the appended registers.
 	padded := graph.Product(graph.Int(registers), graph.CeilDiv(graph.Max(graph.D("L"), graph.Int(textRows)), graph.Int(registers)))
 	if f.Video.Layers > 0 {
 		zero := graph.Int(0)
@@ -211,12 +207,12 @@ func (f Model) dims() []graph.Dim {
 		{Name: "G", Max: 1, Request: "guides", Unit: 1},
 		{Name: "Z", Max: 1, Request: "skipped_attention", Unit: 1},
 		layers.Derived("S", graph.Product(graph.D("T"), graph.D("h"), graph.D("w"))),
-		layers.Derived("U", graph.Max(heard, graph.Int(1))), // a video without sound has one silent step
+		layers.Derived("U", graph.Max(heard, graph.Int(1))), // a video without audio has one silent step
 		layers.Derived("N", padded),
 	})
 }
 
-// Build writes the model as a graph.
+// Build returns the model's computation graph.
 func (f Model) Build(arch.Options) *graph.Model {
 	p := f.shared()
 	v, a := p.video, p.audio

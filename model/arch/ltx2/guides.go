@@ -12,15 +12,16 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// unheard is added to the scores of keys that nothing is to look at: far below any
-// score, and far above what bfloat16 holds.
+// unheard is added to the attention scores of masked keys. It is far below any score, and well within the range of
+// bfloat16.
 const unheard = -30000
 
-// weights are the features that make attention heed guides as the request weighs them,
-// [1,S,3·bias], or none where all weigh 1 and all tokens are one. Between a token that
-// is no guide and a guide of weight w, ln w is added to the score: the product of
-// (1,0) and (ln w,1), or of (0,ln w) and (1,0) the other way round. A third feature
-// hides tokens that are none, from the sound too.
+// weights returns the extra attention features [1,S,3·bias] that apply the request's guide weights. It returns an
+// empty input if all weights are 1 and no token is masked.
+//
+// ln w is added to the score between an ordinary token and a guide of weight w. It is the dot product of (1,0) and
+// (ln w,1), or of (0,ln w) and (1,0) in the other direction. A third feature hides masked tokens, also from the
+// audio.
 func (r *request) weights() (arch.Input, error) {
 	n := len(r.guides) / 6
 	weights, err := r.guideWeights(n)
@@ -49,7 +50,7 @@ func (r *request) weights() (arch.Input, error) {
 	return out, nil
 }
 
-// guideWeights are those of the last n tokens.
+// guideWeights returns the weights of the last n tokens.
 func (r *request) guideWeights(n int) ([]float32, error) {
 	out := make([]float32, n)
 	for i := range out {
@@ -57,7 +58,7 @@ func (r *request) guideWeights(n int) ([]float32, error) {
 	}
 	at := 0
 	for k := 0; ; k++ {
-		part := func(i int) arch.Input { // under its name, or in this order
+		part := func(i int) arch.Input { // by name, or by index in this order
 			prefix := fmt.Sprintf("%s.%d.", entries, k)
 			if in, ok := r.given[prefix+[]string{"pre_filter_count", "strength", "latent_shape", "pixel_mask"}[i]]; ok {
 				return in
@@ -97,16 +98,15 @@ func (r *request) guideWeights(n int) ([]float32, error) {
 	return out, nil
 }
 
-// cellMeans are a mask of pixels [1,1,F,H,W] by cells of a latent (frames, rows,
-// columns): means of the pixels of each, the first frame by itself and the others in
-// equal groups, what is left over at the end dropped. There are at most so many cells.
-// nil for no mask.
+// cellMeans downsamples a pixel mask [1,1,F,H,W] to a latent's cells (frames, rows, columns) by averaging. The
+// first frame stands alone. The others form equal groups, and a remainder is dropped. It rejects a shape with too
+// many cells, and returns nil without a mask.
 func cellMeans(mask arch.Input, shape []float32, most int) ([]float32, error) {
 	if len(mask.Values) == 0 || len(shape) != 3 {
 		return nil, nil
 	}
 	s := mask.Shape
-	cells := float64(shape[0]) * float64(shape[1]) * float64(shape[2]) // a client's numbers, which may be any
+	cells := float64(shape[0]) * float64(shape[1]) * float64(shape[2]) // unvalidated numbers from a client
 	if len(s) != 5 || !(slices.Min(shape) >= 1) || cells > float64(most) || s[0]*s[1] < 1 || s[2] < 1 || s[3] < 1 || s[4] < 1 {
 		return nil, fmt.Errorf("the mask %v of a guide does not fit its latent %v", s, shape)
 	}
@@ -135,7 +135,7 @@ func cellMeans(mask arch.Input, shape []float32, most int) ([]float32, error) {
 	return out, nil
 }
 
-// span are the pixels of cell i of n.
+// span returns the pixel range of cell i of n.
 func span(i, n, pixels int) [2]int { return [2]int{i * pixels / n, ((i+1)*pixels + n - 1) / n} }
 
 func mean(values []float32, pixels [3]int, frames, rows, columns [2]int) float32 {

@@ -11,11 +11,11 @@ import (
 	"github.com/distorch/distorch/model/graph"
 )
 
-// made are values of a graph by the names that they have for the next.
+// made holds a graph's values under the names by which later graphs read them.
 type made map[string]layers.Val
 
-// head makes the streams, the tables of all noise levels and the text. outputs are
-// the values that the blocks and the tail read.
+// head computes the streams, the tables of all noise levels and the text. outputs lists the values that the blocks
+// and the tail read.
 func (p *parts) head(c constants, outputs []graph.Value) graph.Graph {
 	b, out := newBuilder(c), made{}
 	one := graph.Int(1)
@@ -41,8 +41,7 @@ func (p *parts) head(c constants, outputs []graph.Value) graph.Graph {
 	return b.Graph
 }
 
-// watch makes the video's stream; picture [S,1] marks frames that are pictures of
-// their own.
+// watch embeds the video stream. picture [S,1] flags the tokens of keyframes.
 func (p *parts) watch(b *builder, picture layers.Val) layers.Val {
 	n, c, s := graph.D("B"), graph.Int(p.Channels), p.video.tokens
 	x := b.Reshape("x.cells", layers.Shape(n, c, s), b.Cast("x.cast", graph.Compute, b.Input(p.x)))
@@ -58,8 +57,7 @@ func (p *parts) watch(b *builder, picture layers.Val) layers.Val {
 	return x
 }
 
-// listen makes the sound's stream: a reference, then the sound; silence where there is
-// neither.
+// listen embeds the audio stream: the reference, then the audio. If both are absent, it is one step of silence.
 func (p *parts) listen(b *builder) layers.Val {
 	n, steps, features := graph.D("B"), graph.D("Ta"), graph.Int(soundFeatures)
 	x := b.Cast("sound.cast", graph.Compute, b.Input(p.sound))
@@ -75,20 +73,20 @@ func (p *parts) listen(b *builder) layers.Val {
 	return x
 }
 
-// weigh makes the features by which queries ask for guides, keys answer them, and
-// tokens that are none are not heard.
+// weigh computes the query and key features that apply guide weights and hide masked tokens.
 func (p *parts) weigh(b *builder, out made) {
 	parts := b.split(b.Input(p.guides), 2, "guides.parts", graph.Int(bias), graph.Int(bias), graph.Int(bias))
 	for i, v := range []graph.Value{p.asking, p.asked, p.muted} {
 		w := b.Reshape(v.Name+".rows", v.Shape, parts[i])
-		if size := []int64{p.Hidden / p.Heads, 0, p.Sound / p.Voices}[i]; size > 0 { // attention divides by its root
+		if size := []int64{p.Hidden / p.Heads, 0, p.Sound / p.Voices}[i]; size > 0 { // attention divides by the square root of size
 			w = b.Like(graph.OpScale, graph.Attrs{Factor: math.Sqrt(float64(size))}, v.Name+".scaled", w)
 		}
 		out[v.Name] = b.Cast(v.Name, graph.Compute, w)
 	}
 }
 
-// adaln makes the tables [n,k·w] of noise levels [n], and what they are made of.
+// adaln returns the modulation tables [n,k·w] for the noise levels [n], and the embedding that they are computed
+// from.
 func (p *parts) adaln(b *builder, name string, k, w int64, levels layers.Val) (table, embedded layers.Val) {
 	const sinusoid = 256
 	e := b.Sinusoid(name+".sinusoid", timeScale, levels, b.use(p.sinusoid))
@@ -97,7 +95,7 @@ func (p *parts) adaln(b *builder, name string, k, w int64, levels layers.Val) (t
 	return b.Linear(name+".table", name+".linear", k*w, w, b.Like(graph.OpSiLU, graph.Attrs{}, name+".silu", e)), e
 }
 
-// times are the tables of a stream.
+// times computes a stream's modulation tables.
 func (p *parts) times(b *builder, s *stream, out made) {
 	n, rest := graph.D("B"), graph.Diff(graph.Int(levels), graph.D("B"))
 	times := b.Input(s.times)
@@ -123,7 +121,7 @@ func (p *parts) times(b *builder, s *stream, out made) {
 	}
 }
 
-// read makes the text of each stream.
+// read computes the text of each stream.
 func (p *parts) read(b *builder, out made) {
 	x := b.Cast("context.cast", graph.Compute, b.Input(p.context))
 	texts := []layers.Val{x, x}
@@ -145,8 +143,7 @@ func (p *parts) read(b *builder, out made) {
 	}
 }
 
-// reads is how wide the text of a stream of the given width is before the transformer's
-// own projection.
+// reads returns the width of a stream's text before the transformer's own projection.
 func (c Connector) reads(width, caption int64) int64 {
 	switch {
 	case c.Layers > 0:
@@ -175,7 +172,7 @@ func (p *parts) connect(b *builder, given []layers.Val) []layers.Val {
 	return b.split(all, 2, "text.parts", widths...)
 }
 
-// connector puts registers behind a text and lets all rows look at each other.
+// connector appends the registers to a text and runs self-attention over all rows.
 func (p *parts) connector(b *builder, s *stream, x layers.Val) layers.Val {
 	c, prefix := s.connector, s.tap+"_embeddings_connector."
 	n, text, rows, width := graph.D("B"), graph.D("L"), graph.D("N"), graph.Int(s.connector.Width)
@@ -183,7 +180,7 @@ func (p *parts) connector(b *builder, s *stream, x layers.Val) layers.Val {
 	r := b.Table(prefix+"registers", prefix+"learnable_registers", which, registers, c.Width)
 	r = b.split(b.Reshape(prefix+"registers.rows", layers.Shape(n, rows, width), r), 1, prefix+"behind", text, graph.Diff(rows, text))[1]
 	x = b.Concat(prefix+"all", 1, rows, x, r)
-	half := graph.Constant{ // a place in the text between -1 and 1
+	half := graph.Constant{ // positions in the text, scaled to -1..1
 		Name: "rows", Recipe: graph.Numbers, Shape: layers.Shape(rows),
 		Positions: []graph.Positions{{Grid: layers.Shape(rows), Axes: []int{0}, Minus: layers.Shape(graph.Int(textReach / 2)), Per: textReach / 2}},
 	}

@@ -11,10 +11,10 @@ import (
 	"github.com/distorch/distorch/model/graph"
 )
 
-// constants are those that graphs of a model have used, by name.
+// constants collects the constants that a model's graphs use, by name.
 type constants map[string]graph.Constant
 
-// builder writes a graph of the model.
+// builder builds one graph of the model and records its constants.
 type builder struct {
 	layers.Builder
 	all constants
@@ -32,7 +32,8 @@ func (b *builder) use(c graph.Constant) layers.Val {
 	return b.Constant(c)
 }
 
-// numbers are n, in float32, along an axis of a grid; along axis -1 all are start.
+// numbers returns a float32 constant that counts from start along one axis of a grid. With axis -1, every element
+// is start.
 func (b *builder) numbers(name string, start int64, axis int, grid ...graph.Expr) layers.Val {
 	return b.use(graph.Constant{
 		Name: name, Recipe: graph.Numbers, Shape: layers.Shape(graph.Product(grid...)),
@@ -40,13 +41,13 @@ func (b *builder) numbers(name string, start int64, axis int, grid ...graph.Expr
 	})
 }
 
-// row is a table of the file [n,w] as one row [1,n·w].
+// row loads a stored table [n,w] as one row [1,n·w].
 func (b *builder) row(weight string, n, w int64) layers.Val {
 	rows := b.Table(weight+".rows", weight, b.numbers("zero", 0, -1, graph.Int(1)), 1, n, w)
 	return b.Reshape(weight+".row", layers.Shape(graph.Int(1), graph.Int(n*w)), rows)
 }
 
-// split cuts x along axis into parts with names made of one.
+// split splits x along axis into parts named name.0, name.1 and so on.
 func (b *builder) split(x layers.Val, axis int, name string, extents ...graph.Expr) []layers.Val {
 	names := make([]string, len(extents))
 	for i := range names {
@@ -63,11 +64,11 @@ func (b *builder) plainNorm(name string, x layers.Val) layers.Val {
 	return b.Like(graph.OpRMSNorm, graph.Attrs{Eps: eps}, name, x)
 }
 
-// turned are the cosines and sines [tokens·heads,size/2] that turn heads.
+// turned holds the rotary cosines and sines [tokens·heads,size/2].
 type turned struct{ cos, sin layers.Val }
 
-// turn makes them of places [tokens,axes] between -1 and 1: angles are multiples of a
-// place, those of the axes by turns, over the whole width in front of the heads.
+// turn computes the rotary tables for the positions places [tokens,axes], which lie between -1 and 1. The angles
+// are multiples of a position, with the axes interleaved. They span the whole width before it is split into heads.
 func (b *builder) turn(name string, places layers.Val, tokens graph.Expr, axes, width, heads int64) turned {
 	each := width / (2 * axes)
 	count := graph.Product(tokens, graph.Int(axes))
@@ -80,7 +81,7 @@ func (b *builder) turn(name string, places layers.Val, tokens graph.Expr, axes, 
 		v = b.Reshape(at+".axes", layers.Shape(tokens, graph.Int(axes), graph.Int(each)), v)
 		v = b.Node(graph.OpTranspose, graph.Attrs{Perm: []int{0, 2, 1}}, at+".turns", graph.F32, layers.Shape(tokens, graph.Int(each), graph.Int(axes)), v)
 		v = b.Reshape(at+".row", layers.Shape(tokens, graph.Int(each*axes)), v)
-		if rest := width/2 - each*axes; rest > 0 { // which are not turned
+		if rest := width/2 - each*axes; rest > 0 { // these features are not rotated
 			still := b.numbers(fmt.Sprintf("still.%s.%d", kind, rest), int64(1-i), -1, tokens, graph.Int(rest))
 			v = b.Concat(at+".all", 1, graph.Int(width/2), b.Reshape(at+".still", layers.Shape(tokens, graph.Int(rest)), still), v)
 		}
@@ -90,7 +91,7 @@ func (b *builder) turn(name string, places layers.Val, tokens graph.Expr, axes, 
 	return turned{out[0], out[1]}
 }
 
-// multiples are theta^(k/(n-1))·π/2.
+// multiples returns the n frequencies theta^(k/(n-1))·π/2.
 func multiples(n int64) []float32 {
 	out := make([]float32, n)
 	for k := range out {
@@ -99,26 +100,26 @@ func multiples(n int64) []float32 {
 	return out
 }
 
-// side is what queries, or keys and values, are made of.
+// side is the input of an attention's queries, or of its keys and values.
 type side struct {
 	x      layers.Val
 	tokens graph.Expr
 	width  int64
 	turned *turned
-	more   layers.Val // features behind each head [B,tokens,heads,bias·G], where weighed
+	more   layers.Val // extra features of each head [B,tokens,heads,bias·G], for guide weights
 }
 
-// attention is one of the kinds that the model has.
+// attention configures one attention layer.
 type attention struct {
 	weight, name string
 	heads, inner int64
 	gated        bool
-	weighed      bool       // queries and keys have more features, as a request weighs guides
-	skip         layers.Val // of a block, where it is one that can be left out
+	weighed      bool       // queries and keys have extra features for guide weights
+	skip         layers.Val // the block's skip factors, if skips is set
 	skips        bool
 }
 
-// attend is to_out of what q finds in kv [B,tokens,width].
+// attend builds attention from q to kv [B,tokens,width], including the output projection.
 func (b *builder) attend(a attention, q, kv side) layers.Val {
 	batch, size := graph.D("B"), a.inner/a.heads
 	heads := func(part string, of side, norm bool) layers.Val {
@@ -140,7 +141,7 @@ func (b *builder) attend(a attention, q, kv side) layers.Val {
 		wide := graph.Sum(graph.Int(size), more)
 		query = b.Concat(a.name+".q.weighed", 3, wide, query, q.more)
 		key = b.Concat(a.name+".k.weighed", 3, wide, key, kv.more)
-		val = b.Concat(a.name+".v.weighed", 3, wide, val, kv.more) // whose part of the result is cut off
+		val = b.Concat(a.name+".v.weighed", 3, wide, val, kv.more) // this part of the result is dropped
 	}
 	o := b.Like(graph.OpAttention, graph.Attrs{Scale: 1 / math.Sqrt(float64(size))}, a.name+".found", query, key, val)
 	if a.weighed {
@@ -157,8 +158,8 @@ func (b *builder) attend(a attention, q, kv side) layers.Val {
 	return b.Linear(a.name, a.weight+".to_out.0", q.width, a.inner, b.Reshape(a.name+".all", layers.Shape(batch, q.tokens, graph.Int(a.inner)), o))
 }
 
-// skipped is o, or where a request leaves the block's attention out, v: skip [Z,1,2]
-// has how much of each. Without it there is nothing to compute.
+// skipped returns o, or v if the request skips this block's attention. skip [Z,1,2] holds the factors of both. If
+// Z is 0, nothing is computed.
 func (b *builder) skipped(name string, tokens graph.Expr, heads, size int64, o, v, skip layers.Val) layers.Val {
 	batch, h, n := graph.D("B"), graph.Int(heads), graph.Int(size)
 	mixed := graph.Product(graph.D("Z"), tokens)
@@ -173,7 +174,7 @@ func (b *builder) skipped(name string, tokens graph.Expr, heads, size int64, o, 
 	return b.Concat(name+".known", 1, tokens, both, found[1])
 }
 
-// forward is a feed-forward layer.
+// forward builds a feed-forward layer.
 func (b *builder) forward(name, weight string, width int64, x layers.Val) layers.Val {
 	h := b.Linear(name+".wide", weight+".net.0.proj", wider*width, width, x)
 	return b.Linear(name, weight+".net.2", width, wider*width, b.Like(graph.OpGELUTanh, graph.Attrs{}, name+".between", h))

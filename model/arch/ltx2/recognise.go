@@ -12,20 +12,19 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Markers are what makes the tables of the sound's noise levels, under ComfyUI's names
-// and diffusers'.
+// Markers returns the linear that computes the audio's modulation tables, under ComfyUI's and diffusers' names.
 func (Family) Markers() []string {
 	return []string{"audio_adaln_single.linear.weight", "audio_time_embed.linear.weight"}
 }
 
-// Claims looks for what no other family has; a linear may be quantised and have other
-// tensors then.
+// Claims reports whether that linear exists, which no other family has. It matches a prefix, because a quantised
+// layer has other tensors.
 func (Family) Claims(own map[string]arch.Tensor) bool {
 	return arch.Has(own, "audio_adaln_single.linear.") || arch.Has(own, "audio_time_embed.linear.")
 }
 
-// Recognise reads the hyper-parameters from shapes and checks every tensor against
-// them. The metadata tells the number of heads, where nothing else does.
+// Recognise reads the hyper-parameters from shapes and checks every tensor against them. The number of heads comes
+// from the metadata if no shape determines it.
 func (family Family) Recognise(file arch.File) (*arch.Recognised, error) {
 	_, own := file.Tensors["audio_adaln_single.linear.weight"]
 	_, theirs := file.Tensors["audio_time_embed.linear.weight"]
@@ -55,8 +54,7 @@ func (f Model) variant() string {
 	return title
 }
 
-// model reads the hyper-parameters of a file that has its tensors under other names
-// than the graph.
+// model reads the hyper-parameters of a file. called translates the graph's tensor names to the file's.
 func (family Family) model(file arch.File, called func(string) string) (f Model, err error) {
 	extents := file.Extents(family, &err)
 	read := func(name string) tensor.Shape { return extents(called(name), 2) }
@@ -101,7 +99,7 @@ func (family Family) model(file arch.File, called func(string) string) (f Model,
 	return f, f.whole()
 }
 
-// whole refuses what Check would, with a file at fault.
+// whole runs Check and reports a failure as a malformed file.
 func (f Model) whole() error {
 	if f.Video.Layers != f.Audio.Layers {
 		return arch.Malformed("block-gap", "the text connectors have %d and %d layers, must have as many", f.Video.Layers, f.Audio.Layers)
@@ -112,8 +110,8 @@ func (f Model) whole() error {
 	return nil
 }
 
-// config is what shapes do not tell, of the file's metadata (the part transformer of
-// the key config). Published models have the numbers that stand for what is missing.
+// config holds the hyper-parameters that shapes do not determine, from the object "transformer" in the metadata
+// key "config". Missing values default to those of the published models.
 type config struct {
 	Heads          int64 `json:"num_attention_heads"`
 	Voices         int64 `json:"audio_num_attention_heads"`
@@ -127,7 +125,7 @@ func readConfig(metadata map[string]string) config {
 		Transformer config `json:"transformer"`
 	}{}
 	if err := json.Unmarshal([]byte(metadata["config"]), &all); err != nil {
-		all.Transformer = config{} // a program's own text under that key
+		all.Transformer = config{} // another program uses this key for its own text
 	}
 	c := all.Transformer
 	for _, n := range []*int64{&c.Heads, &c.Voices} {
@@ -138,7 +136,7 @@ func readConfig(metadata map[string]string) config {
 	return c
 }
 
-// connector is the number of heads of a connector of that width.
+// connector returns the number of heads of a connector with the given width.
 func (c config) connector(width int64, audio bool) int64 {
 	const size = 128
 	n := c.Connector
@@ -151,7 +149,7 @@ func (c config) connector(width int64, audio bool) int64 {
 	return n
 }
 
-// Names are those of diffusers, and the shapes of tables that are rows to the graph.
+// Names returns diffusers' names, and the stored shapes of the tables that the graph reads as one row.
 func (f Model) Names() arch.Names {
 	n := arch.Names{Diffusers: f.diffusers(), Shapes: map[string]tensor.Shape{"scale_shift_table": {2, f.Hidden}, "audio_scale_shift_table": {2, f.Sound}}}
 	for i := range f.Blocks {
@@ -168,8 +166,8 @@ func (f Model) Names() arch.Names {
 	return n
 }
 
-// diffusersName is a weight's there (transformer_ltx2.py). Connectors are a model of
-// their own.
+// diffusersName returns diffusers' name for a weight (transformer_ltx2.py). In diffusers, the connectors are a
+// separate model.
 func diffusersName(name string) string {
 	for _, r := range [][2]string{
 		{"audio_patchify_proj", "audio_proj_in"}, {"patchify_proj", "proj_in"},
@@ -186,7 +184,7 @@ func diffusersName(name string) string {
 	return name
 }
 
-// diffusers says where every weight comes from under diffusers' names.
+// diffusers returns the source of every weight in a file with diffusers' names.
 func (f Model) diffusers() map[string]arch.Source {
 	f.Video, f.Audio = Connector{}, Connector{}
 	out := map[string]arch.Source{}

@@ -12,7 +12,7 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// What programs hand over with a step, by ComfyUI's names.
+// The inputs that clients send with a step, under ComfyUI's names.
 const (
 	sound       = "x.1"
 	soundTimes  = "timestep.1"
@@ -35,22 +35,22 @@ func step() arch.Stepwise {
 	}
 }
 
-// request is what comes with a step, as far as it is understood.
+// request holds the parsed inputs of one step.
 type request struct {
 	given            map[string]arch.Input
 	batch            int
-	t, h, w          int       // cells of the video
-	steps, reference int       // of the sound
-	keep             []bool    // of the video's tokens: those that are one
-	guides           []float32 // start and end of the last tokens [3,n,2], which are guides
-	rate             float32   // seconds of a frame
+	t, h, w          int       // size of the video in latent cells
+	steps, reference int       // lengths of the audio and of its reference
+	keep             []bool    // for each video token, false if it is masked
+	guides           []float32 // start and end positions [3,n,2] of the guides, which are the last n tokens
+	rate             float32   // seconds per frame
 }
 
 func (r *request) tokens() int { return r.t * r.h * r.w }
 func (r *request) heard() int  { return max(1, r.reference+r.steps) }
 
-// inputs are the graph's: a place and a noise level for each token, of the sizes of x,
-// the masks, guides and reference that a request has (ComfyUI comfy/model_base.py LTXAV,
+// inputs computes the graph's inputs: a position and a noise level for each token. It derives them from the shape
+// of x and the request's masks, guides and reference (ComfyUI comfy/model_base.py LTXAV,
 // comfy/ldm/lightricks/model.py).
 func inputs(given map[string]arch.Input) (map[string]arch.Input, error) {
 	r, err := read(given)
@@ -71,7 +71,7 @@ func inputs(given map[string]arch.Input) (map[string]arch.Input, error) {
 		"x":           given["x"],
 		"video.times": numbers(watched.times, levels), "video.rows": numbers(watched.rows, b*s),
 		"audio.times": numbers(heard.times, levels), "audio.rows": numbers(heard.rows, b*u),
-		// The gate of what one hears is made of the other's highest level in the batch.
+		// A stream's cross-modal gate depends on the other stream's highest noise level in the batch.
 		"video.gate": numbers(slices.Repeat([]float32{heard.highest}, r.batch), b),
 		"audio.gate": numbers(slices.Repeat([]float32{watched.highest}, r.batch), b),
 		"linked":     numbers([]float32{r.linked(soundToView), r.linked(viewToSound)}, 1, 2),
@@ -103,10 +103,10 @@ func read(given map[string]arch.Input) (*request, error) {
 	if len(x) != 5 || slices.Min(x) < 1 {
 		return nil, fmt.Errorf("tensor x is %v, must be [B,channels,frames,height,width] of latent cells", x)
 	}
-	if x[0] > maxBatch { // each sample has a reference of its own below
+	if x[0] > maxBatch { // the reference is repeated for each sample later
 		return nil, fmt.Errorf("tensor x is %v, must have at most %d samples", x, maxBatch)
 	}
-	if in, ok := given[reference]; ok { // by itself
+	if in, ok := given[reference]; ok { // sent as a bare tensor
 		given[reference+".tokens"] = in
 	}
 	r := &request{given: given, batch: int(x[0]), t: int(x[2]), h: int(x[3]), w: int(x[4]), rate: float32(1.0 / 25)}
@@ -131,7 +131,7 @@ func read(given map[string]arch.Input) (*request, error) {
 	return r, r.readGuides()
 }
 
-// readGuides finds the tokens that are guides, and those that are none.
+// readGuides finds the guide tokens and the masked tokens.
 func (r *request) readGuides() error {
 	r.keep = slices.Repeat([]bool{true}, r.tokens())
 	in, ok := r.given[keyframes]
@@ -159,8 +159,7 @@ func (r *request) readGuides() error {
 	return nil
 }
 
-// mask reads one of video cells [B,C,T,h,w], or of sound [B,C,steps,bins], by sample
-// and token.
+// mask returns an accessor, by sample and token, for a video mask [B,C,T,h,w] or an audio mask [B,C,steps,bins].
 func (r *request) mask(in arch.Input, name string, tokens int) (func(sample, token int) float32, error) {
 	s := in.Shape
 	bins := 1
@@ -174,15 +173,15 @@ func (r *request) mask(in arch.Input, name string, tokens int) (func(sample, tok
 	return func(sample, token int) float32 { return in.Values[sample%int(s[0])*each+token*bins] }, nil
 }
 
-// leveled is which noise levels a stream's tokens have.
+// leveled holds the noise levels of a stream's tokens.
 type leveled struct {
-	times   []float32 // the highest of each sample, then others
-	rows    []float32 // of them, by token
+	times   []float32 // each sample's highest level, followed by the other levels
+	rows    []float32 // for each token, an index into times
 	highest float32   // of the whole batch
 }
 
-// levels are those of a stream: for each token by name, or one for each sample, times
-// the mask where there is one. Before those tokens stand some that are given.
+// levels returns a stream's noise levels. The input name has one level per token, or one per sample, which is then
+// multiplied by the mask. The stream starts with before reference tokens at level 0.
 func (r *request) levels(name, masked string, tokens, before int) (leveled, error) {
 	in, ok := r.given[name]
 	if !ok {
@@ -225,7 +224,7 @@ func (r *request) levels(name, masked string, tokens, before int) (leveled, erro
 	}
 	for sample := range r.batch {
 		for token := range max(1, before+tokens) {
-			level := float32(0) // of what is given
+			level := float32(0) // for reference and masked tokens
 			if k := token - before; k >= 0 && k < max(1, tokens) && counts(k) {
 				level = at(sample, k)
 			}
@@ -240,7 +239,8 @@ func (r *request) levels(name, masked string, tokens, before int) (leveled, erro
 	return out, nil
 }
 
-// linked is 0 where the request leaves one half of what goes between the streams out.
+// linked returns 0 if there is no audio or the request disables the named direction of cross-modal attention, and
+// 1 otherwise.
 func (r *request) linked(name string) float32 {
 	off, said := r.given[name]
 	if r.reference+r.steps == 0 || said && len(off.Values) > 0 && off.Values[0] == 0 {
@@ -249,20 +249,20 @@ func (r *request) linked(name string) float32 {
 	return 1
 }
 
-// place is the middle of start and end between -1 and 1, rounded after each step as
-// upstream's tensors are.
+// place returns the midpoint of start and end, scaled to -1..1. It rounds after each operation, as upstream's
+// tensors do.
 func place(start, end, most float32) float32 {
 	middle := float32(start+end) / 2
 	return float32(float32(middle/most)*2) - 1
 }
 
-// How far places were trained.
+// The range of positions in training.
 const (
 	seconds = 20
 	across  = 2048 // pixels
 )
 
-// marked are the columns of video.tokens.
+// marked returns the values of video.tokens.
 func (r *request) marked() ([]float32, error) {
 	out := make([]float32, 0, marks*r.tokens())
 	first := r.tokens() - len(r.guides)/6
@@ -294,7 +294,7 @@ func (r *request) marked() ([]float32, error) {
 	return out, nil
 }
 
-// slots are the latent frames that were set aside for keyframes.
+// slots returns a predicate for the latent frames that are reserved for generated keyframes.
 func (r *request) slots() (func(frame int) bool, error) {
 	number := func(key string) int {
 		in := r.given[generated+"."+key]
@@ -310,7 +310,7 @@ func (r *request) slots() (func(frame int) bool, error) {
 	return func(frame int) bool { return frame >= first && frame < first+n }, nil
 }
 
-// soundPlaces are the middles of the steps of 40 ms, those of a reference before 0.
+// soundPlaces returns the midpoints of the 40 ms audio steps. A reference's steps lie before 0.
 func (r *request) soundPlaces() []float32 {
 	const samples, perSecond = 160, 16000
 	at := func(k int) float32 { return float32(float32(max(0, k))*samples) / perSecond }
@@ -331,8 +331,8 @@ func (r *request) soundPlaces() []float32 {
 	return out
 }
 
-// skipped says of each block how much it keeps of what its attention to itself finds,
-// and of the tokens' own values.
+// skipped returns two factors for each block: one for the result of its self-attention, and one for the tokens'
+// own values.
 func (r *request) skipped() (arch.Input, error) {
 	in := r.given[skipped]
 	if len(in.Values) == 0 {

@@ -22,23 +22,23 @@ const (
 // Family is LTX-Video.
 type Family struct{}
 
-// Name is "ltxv".
+// Name returns "ltxv".
 func (Family) Name() string { return name }
 
-// Title is "LTX-Video".
+// Title returns "LTX-Video".
 func (Family) Title() string { return title }
 
-// Params reads a Model.
+// Params parses stored hyper-parameters into a Model.
 func (Family) Params(values map[string]string) (arch.Params, error) {
 	return arch.ReadParams[Model](values)
 }
 
-// Smallest is a model of one block.
+// Smallest returns a model with one block.
 func (Family) Smallest() arch.Params {
 	return Model{Channels: 16, Hidden: 64, Heads: 2, MLP: 256, Context: 64, Blocks: 1}
 }
 
-// Published are the sizes of Lightricks' models.
+// Published returns the sizes of Lightricks' models.
 func (Family) Published() []arch.Published {
 	of := func(name, title string, m Model, width, height, frames int64) arch.Published {
 		return arch.Published{
@@ -52,8 +52,8 @@ func (Family) Published() []arch.Published {
 	}
 }
 
-// Traits are LTX-Video's: latents that its VAE normalises itself, and the noise levels of
-// ModelSamplingFlux at mu 2.37 (ComfyUI comfy/supported_models.py).
+// Traits returns latents that the VAE itself normalises, and the noise levels of ModelSamplingFlux at mu 2.37
+// (ComfyUI comfy/supported_models.py).
 func (f Model) Traits() arch.Traits {
 	counted := int64(0)
 	if f.Causal {
@@ -74,12 +74,12 @@ func (f Model) Traits() arch.Traits {
 	}
 }
 
-// Widen refuses: no LoRA makes a layer of LTX-Video wider.
+// Widen returns an error, because no LoRA widens a layer of LTX-Video.
 func (f Model) Widen(weight string, to tensor.Shape) (arch.Params, error) {
 	return nil, arch.Unsupported("variant", "weight %s cannot become %v", arch.Quote(weight), to)
 }
 
-// Check bounds hyper-parameters that someone else wrote.
+// Check validates hyper-parameters from an untrusted source.
 func (f Model) Check() error {
 	if f.Hidden < 2*axes || f.Heads < 1 || f.Hidden > arch.MaxWidth || f.Hidden%f.Heads != 0 || f.Blocks < 1 || f.Blocks > arch.MaxBlocks {
 		return errors.New("its width, heads or number of blocks are of no model")

@@ -11,14 +11,13 @@ import (
 	"github.com/distorch/distorch/model/graph"
 )
 
-// Model holds the hyper-parameters of an LTX-Video transformer (Lightricks/LTX-Video,
-// ComfyUI comfy/ldm/lightricks/model.py): one stream with a token for each cell of the
-// latent, whose blocks attend to themselves, then to the text.
+// Model holds the hyper-parameters of an LTX-Video transformer (Lightricks/LTX-Video, ComfyUI
+// comfy/ldm/lightricks/model.py). It has one stream with a token for each latent cell. Each block runs
+// self-attention, then cross-attention to the text.
 //
-// A forward takes x [B,Channels,T,h,w], and of each token which noise level it has and
-// where it lies, as inputs makes them. Conditioning is context [B,S_txt,Context] and, if
-// the word attention_mask is 1, attention_mask [B,S_txt], which is added to the scores of
-// the text.
+// Every forward takes x [B,Channels,T,h,w] and each token's noise level and position, which the function inputs
+// computes. The conditioning is context [B,S_txt,Context]. If the parameter attention_mask is 1, it includes
+// attention_mask [B,S_txt], which is added to the text's attention scores.
 type Model struct {
 	Channels int64 `json:"channels"` // of the latent
 	Hidden   int64 `json:"hidden"`   // D
@@ -26,36 +25,36 @@ type Model struct {
 	MLP      int64 `json:"mlp"`      // width of the feed-forward layers
 	Context  int64 `json:"context"`  // width of the text features
 	Blocks   int64 `json:"blocks"`   //
-	// Causal says that the first cell of time is one frame, as later models were
-	// trained; earlier ones count 8 for it.
+	// Causal is set if the first latent frame stands for one video frame, as in later models. Earlier models count
+	// 8 frames for it.
 	Causal bool `json:"causal_temporal_positioning"`
 }
 
 const (
-	frames    = 8  // of a latent cell
-	pixels    = 32 // of a cell, in each direction
+	frames    = 8  // video frames per latent frame
+	pixels    = 32 // pixels per latent cell in each direction
 	theta     = 10000
 	timeScale = 1000
-	embedding = 256 // width of that of a noise level
-	levels    = 16  // that one forward may have
+	embedding = 256 // width of a noise level's embedding
+	levels    = 16  // maximum number of distinct noise levels in one forward
 	eps       = 1e-6
 	epsHeads  = 1e-5 // of the norms of queries and keys
 	axes      = 3
 )
 
-// Arch is "ltxv".
+// Arch returns "ltxv".
 func (f Model) Arch() string { return name }
 
 func (f Model) headSize() int64 { return f.Hidden / f.Heads }
 
-// parts are what the graphs of one model share.
+// parts holds the values and constants that the graphs of one model share.
 type parts struct {
 	Model
 	x, times, rows, places, context, given graph.Value
 	stream, embedded, table, txt, at, lies graph.Value
 	mask                                   graph.Value
 	first, sample, turns                   graph.Constant
-	still                                  [2]graph.Constant // cosines and sines of features that are not turned
+	still                                  [2]graph.Constant // cosines and sines of the features that are not rotated
 }
 
 func (f Model) shared() parts {
@@ -86,12 +85,11 @@ func (f Model) shared() parts {
 	return p
 }
 
-// turned counts the pairs of features that each axis turns, fixed those before them that
-// none does.
+// turned counts the feature pairs that each axis rotates. fixed counts the leading pairs that no axis rotates.
 func (f Model) turned() int64 { return f.Hidden / (2 * axes) }
 func (f Model) fixed() int64  { return f.Hidden/2 - axes*f.turned() }
 
-// multiples are theta^(k/(n-1))·π/2, in float32 as PyTorch's linspace and power have them.
+// multiples returns the frequencies theta^(k/(n-1))·π/2, rounded to float32 as by PyTorch's linspace and pow.
 func (f Model) multiples() []float32 {
 	out := make([]float32, f.turned())
 	n := len(out)
@@ -118,7 +116,7 @@ func dims() []graph.Dim {
 	}
 }
 
-// Build writes the model as a graph.
+// Build returns the model's computation graph.
 func (f Model) Build(arch.Options) *graph.Model {
 	p := f.shared()
 	m := &graph.Model{
@@ -138,7 +136,7 @@ func (f Model) Build(arch.Options) *graph.Model {
 	return layers.Finish(m)
 }
 
-// head makes the stream, the modulation of each noise level, and the text.
+// head computes the stream, the modulation for each noise level, and the text.
 func (p parts) head() graph.Graph {
 	b := &layers.Builder{}
 	d, n, s := p.Hidden, graph.D("B"), graph.D("S")
@@ -158,7 +156,7 @@ func (p parts) head() graph.Graph {
 	txt = b.Linear("txt", "caption_projection.linear_2", d, d, b.Like(graph.OpGELUTanh, graph.Attrs{}, "txt.1", txt))
 	b.Tap("caption_projection", graph.TapAsIs, txt)
 
-	// Behind the places is the time of the other way to count.
+	// The last column is the time for models that are not Causal.
 	places := b.Split(b.Input(p.places), 1, []string{"causal", "across", "uniform"}, graph.Int(1), graph.Int(2), graph.Int(1))
 	time := places[2]
 	if p.Causal {
@@ -169,8 +167,8 @@ func (p parts) head() graph.Graph {
 	return b.Graph
 }
 
-// rotation are cosines and sines [S,D/2]: angles are multiples of a place, those of the
-// axes by turns, over all heads.
+// rotation computes the rotary cosines and sines [S,D/2] across all heads. The angles are multiples of a position,
+// with the axes interleaved.
 func (p parts) rotation(b *layers.Builder) (cos, sin layers.Val) {
 	s, each := graph.D("S"), graph.Int(p.turned())
 	all := graph.Product(s, graph.Int(axes))
@@ -189,39 +187,39 @@ func (p parts) rotation(b *layers.Builder) (cos, sin layers.Val) {
 	return out[0], out[1]
 }
 
-// walk is the stream on its way through a graph, with the noise level of each token.
+// walk builds a graph in which every token has its own noise level, indexed by at.
 type walk struct {
 	parts
 	*layers.Builder
 	at layers.Val
 }
 
-// each are the rows of a table [levels,D] that the tokens have, [B·S,D].
+// each gathers every token's row of a table [levels,D], giving [B·S,D].
 func (w walk) each(name string, table layers.Val) layers.Val {
 	return w.Node(graph.OpTake, graph.Attrs{}, name, graph.Compute, layers.Shape(w.tokens(), graph.Int(w.Hidden)), w.at, table)
 }
 
-// tokens counts those of all samples.
+// tokens counts the tokens of all samples.
 func (w walk) tokens() graph.Expr { return w.Graph.Values[w.at].Shape[0] }
 
-// alone reads x [B,S,D] as tokens that each have a modulation of their own.
+// alone reshapes x [B,S,D] into a batch of single tokens, so that each has its own modulation.
 func (w walk) alone(name string, x layers.Val) layers.Val {
 	return w.Reshape(name, layers.Shape(w.tokens(), graph.Int(1), graph.Int(w.Hidden)), x)
 }
 
-// modulated is normed·(1+scale)+shift.
+// modulated computes normed·(1+scale)+shift.
 func (w walk) modulated(name string, normed, scale, shift layers.Val) layers.Val {
 	y := w.Like(graph.OpModulate, graph.Attrs{}, name+".tokens", w.alone(name+".x", normed), w.each(name+".scale", scale), w.each(name+".shift", shift))
 	return w.Reshape(name, w.stream.Shape, y)
 }
 
-// gated is x + gate·y.
+// gated computes x + gate·y.
 func (w walk) gated(name string, x, gate, y layers.Val) layers.Val {
 	out := w.Like(graph.OpGatedAdd, graph.Attrs{}, name+".tokens", w.alone(name+".x", x), w.each(name+".gate", gate), w.alone(name+".y", y))
 	return w.Reshape(name, w.stream.Shape, out)
 }
 
-// tables are a table of the file and one of noise levels [levels,k·D], added, by rows.
+// tables adds a stored table to the noise levels' table [levels,k·D], and splits the sum into k chunks.
 func (w walk) tables(weight string, of layers.Val, chunks ...string) []layers.Val {
 	k := int64(len(chunks))
 	own := w.Reshape("own.row", layers.Shape(graph.Int(1), graph.Int(k*w.Hidden)), w.Table("own", weight, w.Constant(w.first), 1, k, w.Hidden))
@@ -252,8 +250,8 @@ func (p parts) block() graph.Graph {
 	return w.Graph
 }
 
-// attend is what x finds in at, which has that many tokens: with a mask, or turned by
-// cosines and sines.
+// attend builds attention from x to at, which has the given number of tokens. It uses the rotary tables in turn if
+// there are any, and mask otherwise.
 func (w walk) attend(name string, x, at layers.Val, tokens graph.Expr, mask layers.Val, turn ...layers.Val) layers.Val {
 	weights := "transformer_blocks.{i}." + name + "."
 	heads := func(part string, of layers.Val, n graph.Expr) layers.Val {
@@ -275,7 +273,7 @@ func (w walk) attend(name string, x, at layers.Val, tokens graph.Expr, mask laye
 	return w.Linear(name, weights+"to_out.0", w.Hidden, w.Hidden, w.Reshape(name+".all", w.stream.Shape, o))
 }
 
-// tail takes the stream back to the latent.
+// tail projects the stream back to the latent.
 func (p parts) tail() graph.Graph {
 	w := walk{parts: p, Builder: &layers.Builder{}}
 	x, e := w.Input(p.stream), w.Input(p.embedded)

@@ -12,14 +12,13 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Markers are the tables of noise levels, under ComfyUI's names and diffusers'.
+// Markers returns the linear that computes the modulation tables, under ComfyUI's and diffusers' names.
 func (Family) Markers() []string {
 	return []string{"adaln_single.linear.weight", "time_embed.linear.weight"}
 }
 
-// Claims looks for the tables and the projection of the latent, which relatives have too
-// but for LTX-2, whose sound has some of its own. A linear may be quantised and have other
-// tensors then.
+// Claims reports whether that linear and the latent's projection exist. It excludes LTX-2, which also has audio
+// tensors. It matches prefixes, because a quantised layer has other tensors.
 func (Family) Claims(own map[string]arch.Tensor) bool {
 	table, latent := false, false
 	for name := range own {
@@ -57,8 +56,7 @@ func (family Family) Recognise(file arch.File) (*arch.Recognised, error) {
 	return r, nil
 }
 
-// model reads the hyper-parameters of a file that has its tensors under other names than
-// the graph.
+// model reads the hyper-parameters of a file. called translates the graph's tensor names to the file's.
 func (family Family) model(file arch.File, called func(string) string) (f Model, err error) {
 	extents := file.Extents(family, &err)
 	read := func(name string) tensor.Shape { return extents(called(name), 2) }
@@ -79,8 +77,8 @@ func (family Family) model(file arch.File, called func(string) string) (f Model,
 	return f, err
 }
 
-// config is what shapes do not tell, of the file's metadata (the part transformer of the
-// key config).
+// config holds the hyper-parameters that shapes do not determine, from the object "transformer" in the metadata
+// key "config".
 type config struct {
 	Heads  int64     `json:"num_attention_heads"`
 	Causal bool      `json:"causal_temporal_positioning"`
@@ -89,7 +87,7 @@ type config struct {
 	Cells  []int64   `json:"vae_scale_factors"`
 }
 
-// read is c with what the metadata says; positions of another kind are refused.
+// read returns c, updated from the metadata. It rejects other settings for positions.
 func (c config) read(metadata map[string]string) (config, error) {
 	usual := fmt.Sprint(c.Theta, c.Reach, c.Cells)
 	all := struct {
@@ -106,7 +104,7 @@ func (c config) read(metadata map[string]string) (config, error) {
 	return c, nil
 }
 
-// Names are those of diffusers, and the shapes of tables that are rows to the graph.
+// Names returns diffusers' names, and the stored shapes of the tables that the graph reads as one row.
 func (f Model) Names() arch.Names {
 	n := arch.Names{Diffusers: f.diffusers(), Shapes: map[string]tensor.Shape{"scale_shift_table": {2, f.Hidden}}}
 	for i := range f.Blocks {
@@ -115,12 +113,12 @@ func (f Model) Names() arch.Names {
 	return n
 }
 
-// diffusersName is a weight's there (transformer_ltx.py).
+// diffusersName returns diffusers' name for a weight (transformer_ltx.py).
 func diffusersName(name string) string {
 	return strings.NewReplacer("patchify_proj.", "proj_in.", "adaln_single.", "time_embed.", "q_norm.", "norm_q.", "k_norm.", "norm_k.").Replace(name)
 }
 
-// diffusers says where every weight comes from under diffusers' names.
+// diffusers returns the source of every weight in a file with diffusers' names.
 func (f Model) diffusers() map[string]arch.Source {
 	out := map[string]arch.Source{}
 	for name, s := range f.Build(arch.Options{}).Weights() {

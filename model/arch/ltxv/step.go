@@ -12,29 +12,28 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// What programs hand over with a step, by ComfyUI's names.
+// The inputs that clients send with a step, under ComfyUI's names.
 const (
 	maskName  = "denoise_mask"
 	rateName  = "frame_rate"
 	keyframes = "keyframe_idxs"
 	entries   = "guide_attention_entries"
-	generated = "generated_keyframes" // of models that have a mark for them
+	generated = "generated_keyframes" // for models with a keyframe embedding
 )
 
-// What the graph takes with every step beside x.
+// The graph's inputs for every step, besides x.
 const (
 	timesName  = "times"  // noise levels [levels]
-	rowsName   = "rows"   // which of them each token has [B·S]
-	placesName = "places" // where each token lies, between -1 and 1 [S,4]: time, row, column, and time by the earlier way to count
+	rowsName   = "rows"   // each token's index into the noise levels [B·S]
+	placesName = "places" // positions [S,4] between -1 and 1: time, row, column, and the time for models that are not Causal
 )
 
 func step() arch.Stepwise {
 	return arch.Stepwise{Given: []string{maskName, rateName, keyframes, entries, generated}, Inputs: inputs}
 }
 
-// inputs makes them of a timestep for each sample [B] or for each token [B,S,1], and of
-// where guides lie that stand behind the video (ComfyUI comfy/model_base.py LTXV,
-// comfy/ldm/lightricks/model.py).
+// inputs computes the graph's inputs. It takes a timestep for each sample [B] or each token [B,S,1], and the
+// positions of the guides that follow the video (ComfyUI comfy/model_base.py LTXV, comfy/ldm/lightricks/model.py).
 func inputs(given map[string]arch.Input) (map[string]arch.Input, error) {
 	x := given["x"].Shape
 	if len(x) != 5 || slices.Min(x) < 1 {
@@ -63,12 +62,12 @@ func inputs(given map[string]arch.Input) (map[string]arch.Input, error) {
 	}, nil
 }
 
-// weighed says whether an input tells how much the video looks at a guide.
+// weighed reports whether an input sets a guide's attention weight.
 func weighed(name string) bool {
 	return strings.HasPrefix(name, entries+".") && (strings.HasSuffix(name, ".strength") || strings.HasSuffix(name, ".pixel_mask"))
 }
 
-// noise are the levels that there are, and that of each token.
+// noise returns the distinct noise levels and each token's index into them.
 func noise(in arch.Input, batch, tokens int) (times, rows []float32, err error) {
 	each := len(in.Values) / batch
 	if len(in.Values) == 0 || len(in.Values)%batch != 0 || each != 1 && each != tokens {
@@ -87,16 +86,16 @@ func noise(in arch.Input, batch, tokens int) (times, rows []float32, err error) 
 	return append(times, make([]float32, levels-len(times))...), rows, nil
 }
 
-// How far places were trained.
+// The range of positions in training.
 const (
 	seconds = 20
 	across  = 2048 // pixels
 )
 
-// place is between -1 and 1, rounded after each step as upstream's tensors are.
+// place scales a position to -1..1. It rounds after each operation, as upstream's tensors do.
 func place(at, most float32) float32 { return float32(float32(at/most)*2) - 1 }
 
-// lie says where each token lies. The last are guides, if there are any.
+// lie returns the position of each token. Guides are the last tokens.
 func lie(given map[string]arch.Input, t, h, w int) ([]float32, error) {
 	rate := 25.0
 	if in, ok := given[rateName]; ok {
@@ -110,7 +109,7 @@ func lie(given map[string]arch.Input, t, h, w int) ([]float32, error) {
 	if len(guides.Values) > 0 {
 		s := guides.Shape
 		if len(s) == 4 {
-			ends = int(s[3]) // of which the first is where a cell begins
+			ends = int(s[3]) // the first is the cell's start
 		}
 		if len(s) < 3 || len(s) > 4 || s[0] < 1 || s[1] != axes || s[2] > int64(t*h*w) || int64(len(guides.Values)) != s[0]*axes*s[2]*int64(ends) {
 			return nil, fmt.Errorf("%s is %v, must be [B,3,tokens] or [B,3,tokens,2] of at most %d tokens", keyframes, s, t*h*w)

@@ -22,23 +22,23 @@ const (
 // Family is Mochi.
 type Family struct{}
 
-// Name is "mochi".
+// Name returns "mochi".
 func (Family) Name() string { return name }
 
-// Title is "Mochi".
+// Title returns "Mochi".
 func (Family) Title() string { return title }
 
-// Params reads a Model.
+// Params parses stored hyper-parameters into a Model.
 func (Family) Params(values map[string]string) (arch.Params, error) {
 	return arch.ReadParams[Model](values)
 }
 
-// Smallest is a model of two blocks.
+// Smallest returns a model with two blocks.
 func (Family) Smallest() arch.Params {
 	return Model{Channels: channels, Hidden: 32, Text: 32, Heads: 2, Context: 32, Blocks: 2}
 }
 
-// Published is Mochi 1 preview.
+// Published returns Mochi 1 preview.
 func (Family) Published() []arch.Published {
 	return []arch.Published{{
 		Name: "mochi", Title: title, Source: "genmoai/mochi src/genmo/mochi_preview/dit", Branches: 2,
@@ -47,9 +47,8 @@ func (Family) Published() []arch.Published {
 	}}
 }
 
-// Traits are Mochi's: its VAE's latents, a cell for 6 frames, and noise levels of
-// ModelSamplingDiscreteFlow at shift 6 (ComfyUI comfy/latent_formats.py,
-// supported_models.py).
+// Traits returns the latents of Mochi's VAE, with 6 video frames per latent frame, and the noise levels of
+// ModelSamplingDiscreteFlow at shift 6 (ComfyUI comfy/latent_formats.py, supported_models.py).
 func (f Model) Traits() arch.Traits {
 	latent := arch.Latent{
 		Channels: f.Channels, Scale: 1, Pixels: pixels, Frames: frames,
@@ -77,12 +76,12 @@ func (f Model) Traits() arch.Traits {
 	}
 }
 
-// Widen refuses: no LoRA makes a layer of Mochi wider.
+// Widen returns an error, because no LoRA widens a layer of Mochi.
 func (f Model) Widen(weight string, to tensor.Shape) (arch.Params, error) {
 	return nil, arch.Unsupported("variant", "weight %s cannot become %v", arch.Quote(weight), to)
 }
 
-// Check bounds hyper-parameters that someone else wrote.
+// Check validates hyper-parameters from an untrusted source.
 func (f Model) Check() error {
 	if f.Channels != channels || f.Hidden < 1 || f.Hidden > arch.MaxWidth || f.Text < 1 || f.Text > arch.MaxWidth || f.Heads < 1 || f.Hidden%(2*f.Heads) != 0 || f.Blocks < 2 || f.Blocks > arch.MaxBlocks {
 		return errors.New("its channels, widths, heads or number of blocks are of no model")

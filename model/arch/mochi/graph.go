@@ -11,17 +11,16 @@ import (
 	"github.com/distorch/distorch/model/graph"
 )
 
-// Model holds the hyper-parameters of a Mochi transformer (genmoai/mochi
-// src/genmo/mochi_preview/dit, ComfyUI comfy/ldm/genmo/joint_model): video and text as
-// two streams of unlike width with one attention, in which each head turns the video's
-// tokens by angles that it has learned.
+// Model holds the hyper-parameters of a Mochi transformer (genmoai/mochi src/genmo/mochi_preview/dit, ComfyUI
+// comfy/ldm/genmo/joint_model). Video and text are two streams of different widths with joint attention. Each head
+// rotates the video's tokens with its own learned frequencies.
 //
-// A request brings x [B,Channels,T,h,w], h and w being even, and timestep [B] with
-// every forward and, as conditioning, context [B,S_txt,Context] without padding.
+// Every forward takes x [B,Channels,T,h,w] with even h and w, and timestep [B]. The conditioning is context
+// [B,S_txt,Context] without padding.
 type Model struct {
 	Channels int64 `json:"channels"` // of the latent
 	Hidden   int64 `json:"hidden"`   // width of the video's stream
-	Text     int64 `json:"text"`     // and of the text's
+	Text     int64 `json:"text"`     // width of the text's stream
 	Heads    int64 `json:"heads"`    //
 	Context  int64 `json:"context"`  // width of the text features
 	Blocks   int64 `json:"blocks"`   //
@@ -30,38 +29,38 @@ type Model struct {
 const (
 	channels  = 12
 	patch     = 2
-	pixels    = 8 // per latent cell and direction
-	frames    = 6 // of a latent cell
+	pixels    = 8 // pixels per latent cell in each direction
+	frames    = 6 // video frames per latent frame
 	timeScale = 1000
 	eps       = 1e-6
 	headEps   = 1e-5 // of the norms of queries and keys
-	poolHeads = 8    // of the attention that makes one vector of the text
-	// side and area are those of the largest frame, in tokens. Positions in a smaller one
-	// lie as far apart as they must for the same area.
+	poolHeads = 8    // heads of the attention that pools the text
+	// side and area describe the largest frame, in tokens. The positions in a smaller frame are spread to cover
+	// the same area.
 	side = 192
 	area = side * side
 )
 
-// Arch is "mochi".
+// Arch returns "mochi".
 func (f Model) Arch() string { return name }
 
 func (f Model) headSize() int64 { return f.Hidden / f.Heads }
 
-// angles are those of a token, a part of them for each head.
+// angles returns the number of rotary angles per token, over all heads.
 func (f Model) angles() int64 { return f.Hidden / 2 }
 
-// inner is the width of a feed-forward layer behind its gate.
+// inner returns the width of a feed-forward layer after its gate.
 func inner(d int64) int64 {
 	const multiple = 256
 	return (4*d*2/3 + multiple - 1) / multiple * multiple
 }
 
-// parts are what the graphs of one model share.
+// parts holds the values and constants that the graphs of one model share.
 type parts struct {
 	Model
 	x, timestep, context graph.Value
 	video, text, vec     graph.Value
-	still, moving        graph.Value // angles of a frame's tokens, and of the frames
+	still, moving        graph.Value // spatial angles of a frame's tokens, and temporal angles of the frames
 	freqs, one           graph.Constant
 	numbers              map[string]graph.Constant
 }
@@ -88,7 +87,7 @@ func (f Model) shared() parts {
 	same := func(n int64, grid ...graph.Expr) graph.Positions {
 		return graph.Positions{Grid: grid, Axes: []int{-1}, Start: layers.Shape(graph.Int(n))}
 	}
-	centred := func(axis int, of graph.Expr) graph.Positions { // twice the index less that of the last, halved
+	centred := func(axis int, of graph.Expr) graph.Positions { // the index relative to the centre
 		return graph.Positions{Grid: layers.Shape(high, wide), Axes: []int{axis}, Minus: layers.Shape(graph.Diff(of, graph.Int(1))), Step: 2, Per: 2}
 	}
 	numbers("ones", same(1, b))
@@ -122,7 +121,7 @@ func dims() []graph.Dim {
 	}
 }
 
-// Build writes the model as a graph.
+// Build returns the model's computation graph.
 func (f Model) Build(arch.Options) *graph.Model {
 	p := f.shared()
 	state := []graph.Value{p.video, p.text}
@@ -146,8 +145,7 @@ func (f Model) Build(arch.Options) *graph.Model {
 	return layers.Finish(m)
 }
 
-// head makes the streams, vec, which is silu of the embedded time and text, and the
-// angles of the video's tokens.
+// head computes the streams, the angles of the video's tokens, and vec: silu of the embedded time and pooled text.
 func (p parts) head() graph.Graph {
 	b := &layers.Builder{}
 	x, timestep, context := b.Input(p.x), b.Input(p.timestep), b.Input(p.context)
@@ -170,13 +168,13 @@ func (p parts) head() graph.Graph {
 	return b.Graph
 }
 
-// pooled is what the mean of the text's rows finds in itself and them.
+// pooled builds attention pooling. The mean of the text's rows attends to itself and to the rows.
 func (p parts) pooled(b *layers.Builder, context layers.Val) layers.Val {
 	n, one, size := graph.D("B"), graph.Int(1), p.Context/poolHeads
 	heads := func(name string, tokens graph.Expr, x layers.Val) layers.Val {
 		return b.Reshape(name, layers.Shape(n, tokens, graph.Int(poolHeads), graph.Int(size)), x)
 	}
-	// A query of zeros finds all keys alike.
+	// A zero query weights all keys equally.
 	rows := heads("context.heads", graph.D("S_txt"), context)
 	b.Prefix = "mean."
 	mean := b.Attention(b.Cast("query", graph.Compute, heads("query.f32", one, b.Constant(p.numbers["zeros.context"]))), rows, rows)
@@ -193,13 +191,13 @@ func (p parts) pooled(b *layers.Builder, context layers.Val) layers.Val {
 	return out
 }
 
-// turns are the angles of a frame's tokens and of the frames: the sum over the axes of
-// position times learned frequency.
+// turns computes the spatial angles of a frame's tokens and the temporal angles of the frames. An angle is the sum
+// over the axes of position times learned frequency.
 func (p parts) turns(b *layers.Builder) []layers.Val {
 	table := b.Table("pos_frequencies", "pos_frequencies", b.Constant(p.numbers["axes"]), 3, p.angles())
 	table = b.Cast("pos_frequencies.f32", graph.F32, table)
-	// Of area numbers as many are 1 as a frame has tokens. By their norm the first is
-	// the root of area/tokens, which is how far positions lie apart.
+	// The row has area elements, with a 1 for each token of a frame. After the RMS norm, its first element is
+	// sqrt(area/tokens), the distance between positions.
 	row := b.Reshape("filled.row", layers.Shape(graph.Int(1), graph.Int(area)), b.Constant(p.numbers["filled"]))
 	apart := b.Like(graph.OpRMSNorm, graph.Attrs{Eps: 1e-12}, "filled.norm", row)
 	apart = b.Node(graph.OpTake, graph.Attrs{}, "apart", graph.F32, layers.Shape(graph.Int(1), graph.Int(1)), b.Constant(p.numbers["first"]),
@@ -219,15 +217,15 @@ func (p parts) turns(b *layers.Builder) []layers.Val {
 
 // stream is the video or the text in a block.
 type stream struct {
-	name   string // x or y, as weights call them
+	name   string // "x" or "y", as in the weights' names
 	width  int64
 	tokens graph.Expr
 	x      layers.Val
 	mod    []layers.Val // scale and gate of the attention, then of the feed-forward
-	zeros  layers.Val   // a shift
+	zeros  layers.Val   // a shift of zero
 }
 
-// block has the number at in the checkpoint. The last leaves the text as it is.
+// block builds the block whose number in the checkpoint is at. The last block leaves the text unchanged.
 func (p parts) block(at string, last bool) graph.Graph {
 	b, weights := &layers.Builder{}, "blocks."+at+"."
 	video, text, vec := b.Input(p.video), b.Input(p.text), b.Input(p.vec)
@@ -265,7 +263,7 @@ func (p parts) block(at string, last bool) graph.Graph {
 	return b.Graph
 }
 
-// rotation are the cosines and sines of the video's tokens, a row for each head.
+// rotation computes the cosines and sines of the video's tokens, with one row per head.
 func (p parts) rotation(b *layers.Builder) (cos, sin layers.Val) {
 	still, moving := b.Input(p.still), b.Input(p.moving)
 	n, t, count := graph.Int(p.angles()), graph.D("T"), graph.Product(graph.D("S_img"), graph.Int(p.angles()))
@@ -277,7 +275,7 @@ func (p parts) rotation(b *layers.Builder) (cos, sin layers.Val) {
 	return b.Reshape("cos", rows, cut[0]), b.Reshape("sin", rows, cut[1])
 }
 
-// turned rotates x [B,S_img,heads,size]; each head has angles of its own.
+// turned rotates x [B,S_img,heads,size]. Each head has its own angles.
 func (p parts) turned(b *layers.Builder, name string, x, cos, sin layers.Val) layers.Val {
 	s := b.Graph.Values[x].Shape
 	x = b.Reshape(name+".rows", layers.Shape(s[0], graph.Product(s[1], s[2]), graph.Int(1), s[3]), x)
@@ -288,19 +286,19 @@ func norm(b *layers.Builder, name string, x layers.Val) layers.Val {
 	return b.Like(graph.OpRMSNorm, graph.Attrs{Eps: eps}, name, x)
 }
 
-// scaled is the normalised x times 1+scale.
+// scaled computes norm(x)·(1+scale).
 func (s stream) scaled(b *layers.Builder, name string, x, scale layers.Val) layers.Val {
 	return b.Like(graph.OpModulate, graph.Attrs{}, name, norm(b, name+".norm", x), scale, s.zeros)
 }
 
-// unbiased is a linear with a weight alone.
+// unbiased builds a linear without a bias.
 func unbiased(b *layers.Builder, name, weights string, n, k int64, x layers.Val) layers.Val {
 	b.Unbiased = true
 	defer func() { b.Unbiased = false }()
 	return b.Linear(name, weights, n, k, x)
 }
 
-// heads are the queries, keys and values of a stream, the first two normalised.
+// heads computes a stream's normalised queries, normalised keys and values.
 func (p parts) heads(b *layers.Builder, s stream, weights string) [3]layers.Val {
 	d, of, weights := graph.Int(p.Hidden), s.name+".", weights+"attn."
 	qkv := unbiased(b, of+"qkv", weights+"qkv_"+s.name, 3*p.Hidden, s.width, s.scaled(b, of+"in", s.x, s.mod[0]))
@@ -315,7 +313,8 @@ func (p parts) heads(b *layers.Builder, s stream, weights string) [3]layers.Val 
 	}
 }
 
-// after is the stream behind its attention and feed-forward, each between two norms.
+// after adds the attention's result and the feed-forward layer to a stream. Each of the two lies between two
+// norms.
 func (p parts) after(b *layers.Builder, s stream, weights string, found layers.Val) layers.Val {
 	gated := func(name string, x, gate, y layers.Val) layers.Val {
 		return b.Like(graph.OpGatedAdd, graph.Attrs{}, name, x, b.Like(graph.OpTanh, graph.Attrs{}, name+".gate", gate), norm(b, name+".norm", y))
@@ -328,8 +327,8 @@ func (p parts) after(b *layers.Builder, s stream, weights string, found layers.V
 	return gated(s.name+".next", x, s.mod[3], unbiased(b, s.name+".w2", mlp+"w2", s.width, wide, h))
 }
 
-// tail goes back to the latent; the features of its linear lie in the order row,
-// column, channel. What the model gives is the image less the noise.
+// tail projects the video back to the latent. The linear's features are ordered by row, column and channel. The
+// model predicts image minus noise, so the result is negated.
 func (p parts) tail() graph.Graph {
 	b := &layers.Builder{}
 	video, vec := b.Input(p.video), b.Input(p.vec)

@@ -10,11 +10,11 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Markers are the learned frequencies, under Genmo's and diffusers' names.
+// Markers returns the learned frequencies, which have the same name in Genmo's and diffusers' files.
 func (Family) Markers() []string { return []string{"pos_frequencies"} }
 
-// Claims looks for the learned frequencies beside blocks; a linear may be quantised and
-// have other tensors then.
+// Claims reports whether the learned frequencies and a text layer exist. It matches a prefix, because a quantised
+// layer has other tensors.
 func (Family) Claims(own map[string]arch.Tensor) bool {
 	_, ok := own["pos_frequencies"]
 	return ok && (arch.Has(own, "t5_yproj.") || arch.Has(own, "time_embed.pooler."))
@@ -31,7 +31,7 @@ func (family Family) Recognise(file arch.File) (*arch.Recognised, error) {
 	return r, nil
 }
 
-// names are those of the tensors whose shapes tell hyper-parameters.
+// names lists the tensors whose shapes determine the hyper-parameters.
 type names struct{ patches, text, blocks string }
 
 func ownNames() names {
@@ -61,10 +61,10 @@ func (family Family) model(file arch.File, n names) (f Model, err error) {
 	return f, err
 }
 
-// kernel is the shape of the patches' weight in files.
+// kernel returns the shape of the patch embedding's weight in files.
 func kernel(d, channels int64) tensor.Shape { return tensor.Shape{d, channels, patch, patch} }
 
-// Names are those of diffusers.
+// Names returns diffusers' names for the weights.
 func (f Model) Names() arch.Names {
 	return arch.Names{
 		Diffusers: f.diffusers(),
@@ -72,8 +72,7 @@ func (f Model) Names() arch.Names {
 	}
 }
 
-// diffusers says where every weight comes from under diffusers' names
-// (transformer_mochi.py).
+// diffusers returns the source of every weight in a file with diffusers' names (transformer_mochi.py).
 func (f Model) diffusers() arch.Sources {
 	out, d := arch.Sources{}, f.Hidden
 	part := func(tensor string, rows int64) arch.Slice { return arch.Slice{Tensor: tensor, Rows: rows} }
@@ -112,7 +111,7 @@ func (f Model) diffusers() arch.Sources {
 			}
 			out.Layer(to+"mod_"+s.name, part(from+s.mod, 4*s.width))
 			out.Layer(attn+"proj_"+s.name, part(other+s.proj, s.width))
-			gate, feed := inner(s.width), from+s.feed+".net.0.proj" // which stands behind there
+			gate, feed := inner(s.width), from+s.feed+".net.0.proj" // diffusers stores the gate second
 			weight(to+"mlp_"+s.name+".w1", arch.Slice{Tensor: feed, First: gate, Rows: gate}, part(feed, gate))
 			weight(to+"mlp_"+s.name+".w2", part(from+s.feed+".net.2", s.width))
 		}

@@ -29,16 +29,16 @@ func zImage() form {
 	return form{name: "z_image", theta: 256, timeScale: 1000, headEps: eps, modulation: "adaLN_modulation.0", multiple: 32}
 }
 
-// Name is "lumina2".
+// Name returns "lumina2".
 func (Lumina2) Name() string { return lumina2().name }
 
-// Name is "z_image".
+// Name returns "z_image".
 func (ZImage) Name() string { return zImage().name }
 
-// Title is "Lumina 2".
+// Title returns "Lumina 2".
 func (Lumina2) Title() string { return "Lumina 2" }
 
-// Title is "Z-Image".
+// Title returns "Z-Image".
 func (ZImage) Title() string { return "Z-Image" }
 
 // Lumina2Model holds the hyper-parameters of a Lumina 2.
@@ -47,39 +47,39 @@ type Lumina2Model struct{ Sizes }
 // ZImageModel holds the hyper-parameters of a Z-Image.
 type ZImageModel struct{ Sizes }
 
-// Arch is "lumina2".
+// Arch returns "lumina2".
 func (Lumina2Model) Arch() string { return lumina2().name }
 
-// Arch is "z_image".
+// Arch returns "z_image".
 func (ZImageModel) Arch() string { return zImage().name }
 
-// Build writes the model as a graph.
+// Build returns the model's computation graph.
 func (m Lumina2Model) Build(arch.Options) *graph.Model { return m.build(lumina2()) }
 
-// Build writes the model as a graph.
+// Build returns the model's computation graph.
 func (m ZImageModel) Build(arch.Options) *graph.Model { return m.build(zImage()) }
 
-// Params reads a Lumina2Model.
+// Params parses stored hyper-parameters into a Lumina2Model.
 func (Lumina2) Params(values map[string]string) (arch.Params, error) {
 	return arch.ReadParams[Lumina2Model](values)
 }
 
-// Params reads a ZImageModel.
+// Params parses stored hyper-parameters into a ZImageModel.
 func (ZImage) Params(values map[string]string) (arch.Params, error) {
 	return arch.ReadParams[ZImageModel](values)
 }
 
-// Smallest has one block of each kind.
+// Smallest returns a model with one block of each kind.
 func (Lumina2) Smallest() arch.Params {
 	return Lumina2Model{Sizes{Channels: 16, Hidden: 48, Heads: 2, KVHeads: 1, MLP: 64, Context: 64, Time: 48, TimeInner: 48, TextRefiners: 1, ImageRefiners: 1, Layers: 1, Axes: []int64{8, 8, 8}}}
 }
 
-// Smallest has one block of each kind.
+// Smallest returns a model with one block of each kind.
 func (ZImage) Smallest() arch.Params {
 	return ZImageModel{Sizes{Channels: 16, Hidden: 32, Heads: 2, KVHeads: 2, MLP: 64, Context: 64, Time: 32, TimeInner: 64, TextRefiners: 1, ImageRefiners: 1, Layers: 1, Axes: []int64{4, 6, 6}}}
 }
 
-// Published is Lumina Image 2.0.
+// Published returns Lumina Image 2.0.
 func (Lumina2) Published() []arch.Published {
 	return []arch.Published{{
 		Name: "lumina2", Title: "Lumina 2", Source: "Alpha-VLLM/Lumina-Image-2.0 transformer/config.json", Branches: 2,
@@ -91,8 +91,7 @@ func (Lumina2) Published() []arch.Published {
 	}}
 }
 
-// Published are Z-Image and Z-Image-Turbo, which has the same sizes and takes one
-// forward a step.
+// Published returns Z-Image and Z-Image-Turbo, which has the same sizes and takes one forward per step.
 func (ZImage) Published() []arch.Published {
 	of := func(name, title string, branches int) arch.Published {
 		return arch.Published{
@@ -107,7 +106,7 @@ func (ZImage) Published() []arch.Published {
 	return []arch.Published{of("z-image-turbo", "Z-Image-Turbo", 1), of("z-image", "Z-Image", 2)}
 }
 
-// traits are those of both families: the latents of BFL's VAE, and noise levels of
+// traits returns the traits of both families: the latents of BFL's VAE, and the noise levels of
 // ModelSamplingDiscreteFlow (ComfyUI comfy/supported_models.py).
 func (s Sizes) traits(shift float64, encoder string) arch.Traits {
 	return arch.Traits{
@@ -124,13 +123,13 @@ func (s Sizes) traits(shift float64, encoder string) arch.Traits {
 	}
 }
 
-// Traits are Lumina 2's.
+// Traits returns Lumina 2's latents, noise levels and companion models.
 func (m Lumina2Model) Traits() arch.Traits { return m.traits(6, "gemma_2_2b") }
 
-// Traits are Z-Image's.
+// Traits returns Z-Image's latents, noise levels and companion models.
 func (m ZImageModel) Traits() arch.Traits { return m.traits(3, "qwen_3_4b") }
 
-// Widen refuses: no LoRA makes a layer wider.
+// Widen returns an error, because no LoRA widens a layer of these models.
 func (s Sizes) Widen(weight string, to tensor.Shape) (arch.Params, error) {
 	return nil, arch.Unsupported("variant", "weight %s cannot become %v", arch.Quote(weight), to)
 }

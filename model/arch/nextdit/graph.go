@@ -13,62 +13,61 @@ import (
 	"github.com/distorch/distorch/model/graph"
 )
 
-// Sizes are the hyper-parameters of both families (ComfyUI comfy/ldm/lumina/model.py,
-// diffusers transformer_lumina2.py and transformer_z_image.py): the text through
-// blocks of its own, the image through others, then both through one run of blocks.
+// Sizes holds the hyper-parameters of both families (ComfyUI comfy/ldm/lumina/model.py, diffusers
+// transformer_lumina2.py and transformer_z_image.py). Text and image first pass through separate refiner blocks,
+// then through one run of joint blocks.
 //
-// A request brings x [B,Channels,h,w] and timestep [B] with every forward and, as
-// conditioning, context [B,S_txt,Context] without padding.
+// Every forward takes x [B,Channels,h,w] and timestep [B]. The conditioning is context [B,S_txt,Context] without
+// padding.
 type Sizes struct {
 	Channels      int64   `json:"channels"`       // of the latent
 	Hidden        int64   `json:"hidden"`         // D
 	Heads         int64   `json:"heads"`          // of queries
-	KVHeads       int64   `json:"kv_heads"`       // of keys and values, each for as many of queries
-	MLP           int64   `json:"mlp"`            // width of the feed-forward layers, behind the gate
+	KVHeads       int64   `json:"kv_heads"`       // of keys and values, for grouped-query attention
+	MLP           int64   `json:"mlp"`            // width of the feed-forward layers, after the gate
 	Context       int64   `json:"context"`        // width of the text features
 	Time          int64   `json:"time"`           // width of the embedded time
-	TimeInner     int64   `json:"time_inner"`     // and of the layer before it
-	TextRefiners  int64   `json:"text_refiners"`  // blocks of the text alone
-	ImageRefiners int64   `json:"image_refiners"` // blocks of the image alone
-	Layers        int64   `json:"layers"`         // blocks of both
+	TimeInner     int64   `json:"time_inner"`     // width of the time embedder's hidden layer
+	TextRefiners  int64   `json:"text_refiners"`  // text-only blocks
+	ImageRefiners int64   `json:"image_refiners"` // image-only blocks
+	Layers        int64   `json:"layers"`         // joint blocks
 	Axes          []int64 `json:"axes_dim"`       // RoPE dimensions of text token, row, column; they add up to the head size
 }
 
 const (
 	patch  = 2
-	pixels = 8 // per latent cell and direction
+	pixels = 8 // pixels per latent cell in each direction
 	eps    = 1e-5
 )
 
 func (s Sizes) headSize() int64 { return s.Hidden / s.Heads }
 
-// form is what tells the families apart beside their sizes.
+// form holds the differences between the families, other than their sizes.
 type form struct {
 	name       string
 	theta      float64
 	timeScale  float64
 	headEps    float64 // of the norms of queries and keys
-	modulation string  // of a block; .1 stands behind a SiLU
-	// multiple is what the tokens of the text and of the image are filled up to, each
-	// with a learned one; 0: they are not. Where they are, positions of the text begin
-	// at 1 and the image stands before it, as in diffusers' class.
+	modulation string  // name of a block's modulation linear. The one ending in .1 follows a SiLU.
+	// multiple is the length to whose multiples text and image are padded, each with a learned token. 0 disables
+	// padding. With padding, the text's positions start at 1 and the image comes first, as in diffusers.
 	multiple int64
 }
 
-// parts are what the graphs of one model share.
+// parts holds the values and constants that the graphs of one model share.
 type parts struct {
 	Sizes
 	form
 	x, timestep, context graph.Value
 	img, txt, joint      graph.Value
 	time                 graph.Value // embedded
-	// Tokens as they come and as blocks take them.
+	// Token counts before padding (cells, words) and after it (image, text).
 	cells, image, words, text graph.Expr
 	ofText, ofImage, ofBoth   rotation
 	freqs, ones, zeros, fill  graph.Constant
 }
 
-// rotation is a table for rope.
+// rotation holds the tables of a rotary embedding.
 type rotation struct{ cos, sin graph.Constant }
 
 func (f form) padded() bool { return f.multiple > 0 }
@@ -107,7 +106,7 @@ func (s Sizes) shared(f form) parts {
 	return p
 }
 
-// inOrder is how text and image lie in blocks of both.
+// inOrder returns text and image in the order of the joint stream.
 func inOrder[T any](f form, text, image T) []T {
 	if f.padded() {
 		return []T{image, text}
@@ -133,7 +132,7 @@ func (p parts) dims() []graph.Dim {
 	return append(out, layers.Derived("S", graph.Sum(p.text, p.image)))
 }
 
-// build writes the model as a graph.
+// build returns the model's computation graph.
 func (s Sizes) build(f form) *graph.Model {
 	p := s.shared(f)
 	m := &graph.Model{
@@ -156,7 +155,7 @@ func (s Sizes) build(f form) *graph.Model {
 	return layers.Finish(m)
 }
 
-// head makes the image's tokens, the embedded time and the text, refined.
+// head computes the image's tokens, the embedded time and the refined text.
 func (p parts) head() graph.Graph {
 	b := &layers.Builder{}
 	x, timestep, context := b.Input(p.x), b.Input(p.timestep), b.Input(p.context)
@@ -191,8 +190,8 @@ func (p parts) head() graph.Graph {
 	return b.Graph
 }
 
-// turned changes the order of features, [B,n,a·b], from (a,b) to (b,a): those of
-// patches have the channel last here.
+// turned transposes the features of x [B,n,a·b] from (a,b) to (b,a). In these models, patches have the channel
+// last.
 func (p parts) turned(b *layers.Builder, name string, n graph.Expr, rows, columns int64, x layers.Val) layers.Val {
 	batch, r, c := graph.D("B"), graph.Int(rows), graph.Int(columns)
 	x = b.Reshape(name+".apart", layers.Shape(batch, n, r, c), x)
@@ -200,8 +199,7 @@ func (p parts) turned(b *layers.Builder, name string, n graph.Expr, rows, column
 	return b.Reshape(name, layers.Shape(batch, n, graph.Int(rows*columns)), x)
 }
 
-// filled puts a learned token behind the n of x until there are as many as to says:
-// as many as can be missing, of which the last are cut off.
+// filled pads x from n to to tokens with a learned token. It appends the maximum padding and drops the excess.
 func (p parts) filled(b *layers.Builder, weight string, n, to graph.Expr, x, fill layers.Val) layers.Val {
 	batch, more, all := graph.D("B"), graph.Int(p.multiple), graph.Sum(n, graph.Int(p.multiple))
 	tokens := b.Table(weight, weight, fill, 1, p.Hidden)
@@ -209,15 +207,15 @@ func (p parts) filled(b *layers.Builder, weight string, n, to graph.Expr, x, fil
 	return b.Split(x, 1, []string{weight + ".filled", weight + ".over"}, to, graph.Diff(all, to))[0]
 }
 
-// modulation is what the time does to a block.
+// modulation applies the time conditioning within a block.
 type modulation interface {
-	// scaled is x, or x·(1+scale).
+	// scaled computes x, or x·(1+scale).
 	scaled(name string, i int, x layers.Val) layers.Val
-	// added is x+y, or x+tanh(gate)·y.
+	// added computes x+y, or x+tanh(gate)·y.
 	added(name string, i int, x, y layers.Val) layers.Val
 }
 
-// plain blocks have no modulation.
+// plain is the modulation of blocks without time conditioning.
 type plain struct{ *layers.Builder }
 
 func (m plain) scaled(_ string, _ int, x layers.Val) layers.Val { return x }
@@ -226,7 +224,7 @@ func (m plain) added(name string, _ int, x, y layers.Val) layers.Val {
 	return m.Like(graph.OpAdd, graph.Attrs{}, name, x, y)
 }
 
-// timed blocks have scales and gates [B,D] of their two halves.
+// timed holds the scales and gates [B,D] of a block's two halves.
 type timed struct {
 	*layers.Builder
 	scales, gates [2]layers.Val
@@ -241,7 +239,7 @@ func (m timed) added(name string, i int, x, y layers.Val) layers.Val {
 	return m.Like(graph.OpGatedAdd, graph.Attrs{}, name, x, m.Like(graph.OpTanh, graph.Attrs{}, name+".gate", m.gates[i]), y)
 }
 
-// run is a block of a run on the first part of its state; the others stay as they are.
+// run builds a block that changes state and passes the others through.
 func (p parts) run(weights string, r rotation, state graph.Value, others ...graph.Value) graph.Graph {
 	b := &layers.Builder{}
 	x := b.Input(state)
@@ -262,7 +260,7 @@ func (p parts) run(weights string, r rotation, state graph.Value, others ...grap
 	return b.Graph
 }
 
-// block is attention and a gated feed-forward, each between two norms.
+// block builds attention and a gated feed-forward layer, each between two norms.
 func (p parts) block(b *layers.Builder, weights string, x, cos, sin layers.Val, m modulation) layers.Val {
 	b.Unbiased = true
 	defer func() { b.Unbiased = false }()
@@ -290,7 +288,7 @@ func (p parts) block(b *layers.Builder, weights string, x, cos, sin layers.Val, 
 	return m.added("out", 1, x, norm("ffn_norm2", linear("feed_forward.w2", d, p.MLP, u)))
 }
 
-// join makes the stream of the blocks of both.
+// join concatenates text and image into the joint stream.
 func (p parts) join() *graph.Graph {
 	b := &layers.Builder{}
 	img, txt := b.Input(p.img), b.Input(p.txt)
@@ -298,8 +296,8 @@ func (p parts) join() *graph.Graph {
 	return &b.Graph
 }
 
-// tail takes all tokens through the last layer and the image's back to the latent.
-// The model tells the image less the noise; samplers want it the other way round.
+// tail runs the last layer on all tokens and returns the image's tokens to the latent's shape. The model predicts
+// image minus noise, and samplers need the negation.
 func (p parts) tail() graph.Graph {
 	b := &layers.Builder{}
 	x, time := b.Input(p.joint), b.Input(p.time)
@@ -318,7 +316,7 @@ func (p parts) tail() graph.Graph {
 	return b.Graph
 }
 
-// Check bounds hyper-parameters that someone else wrote.
+// Check validates hyper-parameters from an untrusted source.
 func (s Sizes) Check() error {
 	wide := func(ns ...int64) bool {
 		return !slices.ContainsFunc(ns, func(n int64) bool { return n < 1 || n > arch.MaxWidth })

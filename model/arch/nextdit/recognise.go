@@ -10,20 +10,20 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Markers are the first block's modulation under the family's own and diffusers names.
+// Markers returns the first block's modulation under the original and diffusers' names.
 func (Lumina2) Markers() []string {
 	return []string{"layers.0.adaLN_modulation.1.weight", "layers.0.norm1.linear.weight"}
 }
 
-// Markers are the first block's modulation.
+// Markers returns the first block's modulation.
 func (ZImage) Markers() []string { return []string{"layers.0.adaLN_modulation.0.weight"} }
 
-// Claims looks for the text's first layer.
+// Claims reports whether the text embedder exists and the file is not Z-Image.
 func (Lumina2) Claims(own map[string]arch.Tensor) bool {
 	return arch.Has(own, "time_caption_embed.caption_embedder.") || arch.Has(own, "cap_embedder.") && !(ZImage{}).Claims(own)
 }
 
-// Claims looks for the text's first layer and for what Lumina 2 has otherwise.
+// Claims reports whether the text embedder exists together with a tensor that Lumina 2 lacks.
 func (ZImage) Claims(own map[string]arch.Tensor) bool {
 	return arch.Has(own, "cap_embedder.") && (arch.Has(own, "cap_pad_token") || arch.Has(own, "layers.0.adaLN_modulation.0."))
 }
@@ -73,7 +73,8 @@ func isMingImage(file arch.File) bool {
 		!has("cap_pad_token") && !has("x_pad_token")
 }
 
-// relatives have further parts, without which they compute something else.
+// relatives lists related models by the prefix of their extra layers. Ignoring these layers would give wrong
+// results.
 func relatives() [][2]string {
 	return [][2]string{
 		{"clip_text_pooled_proj.", "NewBie Image, which takes a second text encoder's features"},
@@ -96,18 +97,17 @@ func fit(family arch.Family, file arch.File, p arch.Params, n names) (r *arch.Re
 	return r, err
 }
 
-// names are what files call a model's layers: parts of names that are to be
-// replaced, in this order.
+// names holds one naming scheme for a model's layers, as fragments of tensor names.
 type names struct {
 	x, time, text, last string // x_embedder, t_embedder.mlp, cap_embedder, final_layer
 	scale, linear       string // of final_layer
 	steps               [2]string
 	attention           string
-	q, k, v, out        string // q is empty where the three are one, qkv
+	q, k, v, out        string // q is empty if the three are fused into qkv
 	qNorm, kNorm        string
-	modulation          string // of a block; empty for the family's own name
+	modulation          string // of a block, or empty for the family's own name
 	norm1, norm2        string // around the attention of blocks with a modulation
-	textNorm1           string // and the first without one
+	textNorm1           string // the first norm of blocks without a modulation
 	feed                [3]string
 }
 
@@ -119,7 +119,7 @@ func ownNames() names {
 	}
 }
 
-// diffusersOfZImage are those of transformer_z_image.py.
+// diffusersOfZImage returns the names of transformer_z_image.py.
 func diffusersOfZImage() names {
 	n := ownNames()
 	n.x, n.last = "all_x_embedder.2-1", "all_final_layer.2-1"
@@ -127,7 +127,7 @@ func diffusersOfZImage() names {
 	return n
 }
 
-// diffusersOfLumina2 are those of transformer_lumina2.py.
+// diffusersOfLumina2 returns the names of transformer_lumina2.py.
 func diffusersOfLumina2() names {
 	n := diffusersOfZImage()
 	n.x, n.last, n.scale, n.linear = "x_embedder", "norm_out", "linear_1", "linear_2"
@@ -138,10 +138,10 @@ func diffusersOfLumina2() names {
 	return n
 }
 
-// apart says whether queries, keys and values are three tensors.
+// apart reports whether queries, keys and values are three tensors.
 func (n names) apart() bool { return n.q != "" }
 
-// read takes the sizes from shapes; usual are the axes of published files.
+// read derives the sizes from shapes. usual holds the rotary axes of published files.
 func read(family arch.Family, file arch.File, n names, usual ...int64) (s Sizes, err error) {
 	if err := arch.RefuseRelatives(file.Tensors, relatives(), supported); err != nil {
 		return s, err
@@ -181,17 +181,17 @@ func read(family arch.Family, file arch.File, n names, usual ...int64) (s Sizes,
 	return s, err
 }
 
-// Names are those of diffusers, which trainers of LoRAs use too.
+// Names returns diffusers' names, which LoRA trainers also use.
 func (m Lumina2Model) Names() arch.Names {
 	return arch.Names{Diffusers: m.sources(lumina2(), diffusersOfLumina2())}
 }
 
-// Names are those of diffusers, which trainers of LoRAs use too.
+// Names returns diffusers' names, which LoRA trainers also use.
 func (m ZImageModel) Names() arch.Names {
 	return arch.Names{Diffusers: m.sources(zImage(), diffusersOfZImage())}
 }
 
-// sources says where every weight comes from in a file that has names n.
+// sources returns the source of every weight in a file with the names n.
 func (s Sizes) sources(f form, n names) map[string]arch.Source {
 	out := map[string]arch.Source{}
 	d, kv := s.Hidden, s.KVHeads*s.headSize()

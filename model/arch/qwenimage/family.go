@@ -26,23 +26,23 @@ const (
 // Family is Qwen-Image.
 type Family struct{}
 
-// Name is "qwen_image".
+// Name returns "qwen_image".
 func (Family) Name() string { return name }
 
-// Title is "Qwen-Image".
+// Title returns "Qwen-Image".
 func (Family) Title() string { return title }
 
-// Params reads a Model.
+// Params parses stored hyper-parameters into a Model.
 func (Family) Params(values map[string]string) (arch.Params, error) {
 	return arch.ReadParams[Model](values)
 }
 
-// Smallest is a model of one block.
+// Smallest returns a model with one block.
 func (Family) Smallest() arch.Params {
 	return Model{Channels: 16, Hidden: 64, Heads: 2, MLP: 256, Context: 64, Blocks: 1, Axes: []int64{8, 12, 12}}
 }
 
-// Published are the sizes that every Qwen-Image and Qwen-Image-Edit has.
+// Published returns the sizes that every Qwen-Image and Qwen-Image-Edit has.
 func (Family) Published() []arch.Published {
 	return []arch.Published{{
 		Name: "qwen-image", Title: title, Source: "Qwen/Qwen-Image transformer/config.json", Branches: 2,
@@ -51,8 +51,8 @@ func (Family) Published() []arch.Published {
 	}}
 }
 
-// Traits are Qwen-Image's: WAN's latents of one frame, and the noise levels of
-// ModelSamplingFlux at mu 1.15 (ComfyUI comfy/supported_models.py).
+// Traits returns WAN's latents with one frame, and the noise levels of ModelSamplingFlux at mu 1.15 (ComfyUI
+// comfy/supported_models.py).
 func (f Model) Traits() arch.Traits {
 	return arch.Traits{
 		Latent:     arch.WAN21(1),
@@ -65,12 +65,12 @@ func (f Model) Traits() arch.Traits {
 	}
 }
 
-// Widen refuses: no LoRA makes a layer of Qwen-Image wider.
+// Widen returns an error, because no LoRA widens a layer of Qwen-Image.
 func (f Model) Widen(weight string, to tensor.Shape) (arch.Params, error) {
 	return nil, arch.Unsupported("variant", "weight %s cannot become %v", arch.Quote(weight), to)
 }
 
-// Check bounds hyper-parameters that someone else wrote.
+// Check validates hyper-parameters from an untrusted source.
 func (f Model) Check() error {
 	if f.Hidden < 1 || f.Heads < 1 || f.Hidden > arch.MaxWidth || f.Blocks < 1 || f.Blocks > arch.MaxBlocks || f.Hidden%f.Heads != 0 {
 		return errors.New("its width, heads or number of blocks are of no model")

@@ -11,14 +11,13 @@ import (
 	"github.com/distorch/distorch/model/graph"
 )
 
-// Model holds the hyper-parameters of a Qwen-Image transformer (diffusers
-// transformer_qwenimage.py, ComfyUI comfy/ldm/qwen_image): blocks over two streams,
-// the picture with its references and the text, which share their attention.
+// Model holds the hyper-parameters of a Qwen-Image transformer (diffusers transformer_qwenimage.py, ComfyUI
+// comfy/ldm/qwen_image). Its blocks have two streams with joint attention: the image with its references, and the
+// text.
 //
-// A request brings x [B,Channels,1,h,w] and timestep [B] with every forward and, as
-// conditioning, context [B,S_txt,Context] and ref.0 … ref.3 [B,Channels,1,h_k,w_k],
-// which cost nothing unless they are there and are placed as the word ref_method
-// says.
+// Every forward takes x [B,Channels,1,h,w] and timestep [B]. The conditioning is context [B,S_txt,Context] and
+// ref.0 … ref.3 [B,Channels,1,h_k,w_k]. The parameter ref_method positions the references. Absent references cost
+// nothing.
 type Model struct {
 	Channels int64   `json:"channels"` // of the latent
 	Hidden   int64   `json:"hidden"`   // D
@@ -27,8 +26,8 @@ type Model struct {
 	Context  int64   `json:"context"`  // width of the text features
 	Blocks   int64   `json:"blocks"`   //
 	Axes     []int64 `json:"axes_dim"` // RoPE dimensions of index, row, column; they add up to the head size
-	// CleanReferences says that the model was trained with references at noise level
-	// 0 (Qwen-Image-Edit 2511), and takes them so unless a request says otherwise.
+	// CleanReferences is set if the model was trained with references at noise level 0 (Qwen-Image-Edit 2511).
+	// That is then the default for requests.
 	CleanReferences bool `json:"clean_references"`
 }
 
@@ -36,21 +35,21 @@ const (
 	patch     = 2
 	theta     = 10000
 	timeScale = 1000
-	pixels    = 8 // per latent cell and direction
-	refs      = 4 // reference latents that a request may bring
+	pixels    = 8 // pixels per latent cell in each direction
+	refs      = 4 // maximum number of reference latents
 	eps       = 1e-6
-	embedding = 256 // width of that of a noise level
+	embedding = 256 // width of a noise level's embedding
 )
 
-// How reference latents are placed, and at which noise level, by ComfyUI's names.
+// ComfyUI's names of the methods that set the positions and noise level of reference latents.
 const (
-	byIndex  = "index"               // index 1, 2, …, each centred as the picture is
-	byOffset = "offset"              // index 1, beside or below those before
-	clean    = "index_timestep_zero" // as by index, at noise level 0
-	negative = "negative_index"      // as by index, with index -1, -2, …
+	byIndex  = "index"               // index 1, 2, …, each centred like the image
+	byOffset = "offset"              // index 1, beside or below the earlier references
+	clean    = "index_timestep_zero" // like byIndex, at noise level 0
+	negative = "negative_index"      // like byIndex, with index -1, -2, …
 )
 
-// methods are in the order of the word ref_method: the model's own way first.
+// methods returns the methods, indexed by the parameter ref_method. The model's default comes first.
 func (f Model) methods() []string {
 	if f.CleanReferences {
 		return []string{clean, byIndex, byOffset, negative}
@@ -58,7 +57,7 @@ func (f Model) methods() []string {
 	return []string{byIndex, byOffset, clean, negative}
 }
 
-// choose is is where a request has that method, and otherwise other.
+// choose returns an expression that evaluates to is for a request with the given method, and to other otherwise.
 func (f Model) choose(method string, is, other graph.Expr) graph.Expr {
 	word, at := graph.D("ref_method"), int64(0)
 	for i, m := range f.methods() {
@@ -72,12 +71,12 @@ func (f Model) choose(method string, is, other graph.Expr) graph.Expr {
 	return graph.IfGreater(word, graph.Int(at), other, graph.IfGreater(word, graph.Int(at-1), is, other))
 }
 
-// Arch is "qwen_image".
+// Arch returns "qwen_image".
 func (f Model) Arch() string { return name }
 
 func (f Model) headSize() int64 { return f.Hidden / f.Heads }
 
-// parts are what the graphs of one model share.
+// parts holds the values and constants that the graphs of one model share.
 type parts struct {
 	Model
 	x, timestep, context graph.Value
@@ -85,15 +84,15 @@ type parts struct {
 	img, txt, vec        graph.Value
 	cos, sin             graph.Constant
 	freqs, one           graph.Constant // of the noise level's embedding
-	// For each noise level: 0, its request, and what is left of it.
+	// For each noise level: the number 0, the index of its request, and the factor that scales it.
 	first, request, kept graph.Constant
 }
 
-// half is the middle of so many rows or columns.
+// half returns n/2, rounded down.
 func half(n graph.Expr) graph.Expr { return graph.Diff(n, graph.CeilDiv(n, graph.Int(2))) }
 
-// positions are those of the text, which begins behind the picture's far edge, of
-// the picture and of its references, which have their centres at 0.
+// positions returns the rotary positions of the text, the image and the references. The text starts after the
+// image's far edge. Image and references are centred on 0.
 func (f Model) positions() []graph.Positions {
 	zero := graph.Int(0)
 	high, wide := half(graph.D("H2")), half(graph.D("W2"))
@@ -144,8 +143,8 @@ func (f Model) shared() parts {
 	return p
 }
 
-// dims are the dimensions. H2 and W2 are rows and columns of tokens; S_x counts the
-// picture's, S_ref those of its references, S_img both; refs is 1 where there are any.
+// dims returns the dimensions. H2 and W2 are the rows and columns of tokens. S_x counts the image's tokens, S_ref
+// the references' and S_img both. refs is 1 if there are references.
 func (f Model) dims() []graph.Dim {
 	out := []graph.Dim{
 		layers.Batch(), layers.TextTokens(),
@@ -169,7 +168,7 @@ func (f Model) dims() []graph.Dim {
 	)
 }
 
-// Build writes the model as a graph.
+// Build returns the model's computation graph.
 func (f Model) Build(arch.Options) *graph.Model {
 	p := f.shared()
 	return layers.Finish(&graph.Model{
@@ -185,8 +184,8 @@ func (f Model) Build(arch.Options) *graph.Model {
 	})
 }
 
-// head makes img, txt and vec: silu of the noise level's embedding for each request,
-// and behind them those that the references take.
+// head computes img, txt and vec. vec is silu of the embedded noise levels: the requests', followed by the
+// references'.
 func (p parts) head() graph.Graph {
 	b := &layers.Builder{}
 	x, timestep, context := b.Input(p.x), b.Input(p.timestep), b.Input(p.context)
@@ -208,9 +207,8 @@ func (p parts) head() graph.Graph {
 	return b.Graph
 }
 
-// sinusoid embeds the noise levels v [B] and behind them those of references:
-// [levels,256], cosines and sines of 1000·(v·f_k), where other families have
-// (1000·v)·f_k. Both products are rounded.
+// sinusoid embeds the noise levels v [B], followed by those of the references, as [levels,256]. It takes the
+// cosines and sines of 1000·(v·f_k), whereas other families use (1000·v)·f_k. Both products are rounded.
 func (p parts) sinusoid(b *layers.Builder, v layers.Val) layers.Val {
 	n, bands := layers.Levels(), graph.Int(embedding/2)
 	first, request, kept, freqs, one := b.Constant(p.first), b.Constant(p.request), b.Constant(p.kept), b.Constant(p.freqs), b.Constant(p.one)
@@ -226,8 +224,8 @@ func (p parts) sinusoid(b *layers.Builder, v layers.Val) layers.Val {
 	return b.Cast("embedding", graph.Compute, b.Reshape("embedding.f32", layers.Shape(n, graph.Int(embedding)), e))
 }
 
-// stream is one stream of a block: its modulation, in a set for its own tokens and
-// one for those of references where it has them, and what its weights are called.
+// stream is one stream of a block, with the names of its weights. It has one set of modulations for its own
+// tokens, and the image stream has another for references.
 type stream struct {
 	name   string
 	tokens graph.Expr
@@ -273,8 +271,8 @@ func (p parts) chunks(b *layers.Builder, name string, m layers.Val) []layers.Val
 	return b.Chunks(name, p.Hidden, m, "shift1", "scale1", "gate1", "shift2", "scale2", "gate2")
 }
 
-// cut is x [B,…] in the stretches of s that have a modulation of their own. That of
-// references is as long as theirs, empty where there are none.
+// cut splits x [B,…] into the ranges of s that have their own modulation. The references' range is empty if there
+// are none.
 func (s *stream) cut(b *layers.Builder, name string, x layers.Val) []layers.Val {
 	if len(s.mod) < 2 {
 		return []layers.Val{x}
@@ -282,7 +280,7 @@ func (s *stream) cut(b *layers.Builder, name string, x layers.Val) []layers.Val 
 	return b.Apart(name, graph.D("S_x"), x)
 }
 
-// join puts the stretches of s together again.
+// join is the inverse of cut.
 func (s *stream) join(b *layers.Builder, name string, parts []layers.Val) layers.Val {
 	if len(parts) < 2 {
 		return parts[0]
@@ -290,7 +288,7 @@ func (s *stream) join(b *layers.Builder, name string, parts []layers.Val) layers
 	return b.Together(name, s.tokens, parts)
 }
 
-// modulated is LN(x)·(1+scale)+shift, by the chunks of s from first on.
+// modulated computes LN(x)·(1+scale)+shift. first is the index of the shift chunk.
 func (s *stream) modulated(b *layers.Builder, name string, x layers.Val, first int) layers.Val {
 	parts, out := s.cut(b, name+".of", x), make([]layers.Val, len(s.mod))
 	for i, m := range s.mod {
@@ -299,7 +297,7 @@ func (s *stream) modulated(b *layers.Builder, name string, x layers.Val, first i
 	return s.join(b, name, out)
 }
 
-// gated is x + gate·y.
+// gated computes x + gate·y.
 func (s *stream) gated(b *layers.Builder, name string, x, y layers.Val, gate int, fused bool) layers.Val {
 	xs, ys, out := s.cut(b, name+".to", x), s.cut(b, name+".of", y), make([]layers.Val, len(s.mod))
 	for i, m := range s.mod {
@@ -308,7 +306,7 @@ func (s *stream) gated(b *layers.Builder, name string, x, y layers.Val, gate int
 	return s.join(b, name, out)
 }
 
-// heads are the queries, keys and values of a stream, the first two normalised.
+// heads computes a stream's normalised queries, normalised keys and values.
 func (p parts) heads(b *layers.Builder, s *stream) [3]layers.Val {
 	const weights = "transformer_blocks.{i}.attn."
 	a := s.modulated(b, s.name+".mod1", s.x, 0)
@@ -333,8 +331,7 @@ func (p parts) feedForward(b *layers.Builder, s *stream, attn layers.Val) layers
 	return s.gated(b, s.name+".out", x, h, 5, true)
 }
 
-// tail takes all tokens through the last layer, leaves those of references behind
-// and goes back to the latent.
+// tail runs the last layer on all tokens, drops the references' tokens and returns to the latent's shape.
 func (p parts) tail() graph.Graph {
 	b := &layers.Builder{}
 	x, vec := b.Input(p.img), b.Input(p.vec)

@@ -16,10 +16,10 @@ const cleanReferences = "__index_timestep_zero__"
 // layered is a weight that only Qwen-Image-Layered has.
 const layered = "time_text_embed.addition_t_embedding.weight"
 
-// Markers are the norm of the text features.
+// Markers returns the norm of the text features.
 func (Family) Markers() []string { return []string{"txt_norm.weight"} }
 
-// Claims is ComfyUI's own test, and blocks of this family's.
+// Claims applies ComfyUI's test and also requires this family's blocks.
 func (Family) Claims(own map[string]arch.Tensor) bool {
 	if _, ok := own["txt_norm.weight"]; !ok {
 		return false
@@ -75,5 +75,5 @@ func (family Family) model(file arch.File) (f Model, err error) {
 	return f, err
 }
 
-// Names are none beside the model's own, which diffusers has too.
+// Names returns no aliases, because diffusers uses the graph's names.
 func (f Model) Names() arch.Names { return arch.Names{} }

@@ -25,24 +25,24 @@ const (
 // Family is Stable Diffusion 3.5.
 type Family struct{}
 
-// Name is "sd35".
+// Name returns "sd35".
 func (Family) Name() string { return name }
 
-// Title is "Stable Diffusion 3.5".
+// Title returns "Stable Diffusion 3.5".
 func (Family) Title() string { return title }
 
-// Params reads a Model.
+// Params parses stored hyper-parameters into a Model.
 func (Family) Params(values map[string]string) (arch.Params, error) {
 	return arch.ReadParams[Model](values)
 }
 
-// Smallest is a large model of two blocks.
+// Smallest returns a model like large, with two blocks.
 func (Family) Smallest() arch.Params {
 	return Model{Channels: 16, Hidden: 2 * headSize, Context: 64, Pooled: 64, Grid: 8}
 }
 
-// Published are the sizes of Stability AI's models. The large model and its turbo,
-// which takes one forward a step, share theirs.
+// Published returns the sizes of Stability AI's models. large-turbo has the sizes of large and takes one forward
+// per step.
 func (Family) Published() []arch.Published {
 	of := func(variant string, blocks, grid, dual int64, branches int) arch.Published {
 		return arch.Published{
@@ -54,8 +54,8 @@ func (Family) Published() []arch.Published {
 	return []arch.Published{of("large", 38, 192, 0, 2), of("large-turbo", 38, 192, 0, 1), of("medium", 24, 384, 13, 2)}
 }
 
-// Traits are Stable Diffusion 3's: its VAE's latents, and the noise levels of
-// ModelSamplingSD3 at shift 3 (ComfyUI comfy/latent_formats.py, supported_models.py).
+// Traits returns the latents of Stable Diffusion 3's VAE, and the noise levels of ModelSamplingSD3 at shift 3
+// (ComfyUI comfy/latent_formats.py, supported_models.py).
 func (f Model) Traits() arch.Traits {
 	return arch.Traits{
 		Latent:     arch.Latent{Channels: f.Channels, Scale: 1.5305, Shift: 0.0609, Pixels: pixels},
@@ -66,12 +66,12 @@ func (f Model) Traits() arch.Traits {
 	}
 }
 
-// Widen refuses: no LoRA makes a layer wider.
+// Widen returns an error, because no LoRA widens a layer of this model.
 func (f Model) Widen(weight string, to tensor.Shape) (arch.Params, error) {
 	return nil, arch.Unsupported("variant", "weight %s cannot become %v", arch.Quote(weight), to)
 }
 
-// Check bounds hyper-parameters that someone else wrote.
+// Check validates hyper-parameters from an untrusted source.
 func (f Model) Check() error {
 	if f.Hidden < 2*headSize || f.Hidden > arch.MaxWidth || f.Hidden%headSize != 0 || f.Dual < 0 || f.Dual >= f.blocks() {
 		return errors.New("its width or number of blocks is of no model")

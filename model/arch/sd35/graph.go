@@ -11,39 +11,37 @@ import (
 	"github.com/distorch/distorch/model/graph"
 )
 
-// Model holds the hyper-parameters of a transformer of Stable Diffusion 3.5
-// (Stability-AI/sd3.5 mmditx.py, ComfyUI comfy/ldm/modules/diffusionmodules/mmdit.py):
-// image and text as two streams with weights of their own and one attention, without
-// rotation. The image's tokens have learned positions, of which a picture takes the
-// centre.
+// Model holds the hyper-parameters of a Stable Diffusion 3.5 transformer (Stability-AI/sd3.5 mmditx.py, ComfyUI
+// comfy/ldm/modules/diffusionmodules/mmdit.py). Image and text are two streams with separate weights and joint
+// attention, without rotary embeddings. The image's tokens use the centre of a grid of learned positions.
 //
-// A request brings x [B,Channels,h,w] and timestep [B] with every forward and, as
-// conditioning, context [B,S_txt,Context] and y [B,Pooled].
+// Every forward takes x [B,Channels,h,w] and timestep [B]. The conditioning is context [B,S_txt,Context] and y
+// [B,Pooled].
 type Model struct {
 	Channels int64 `json:"channels"`    // of the latent
-	Hidden   int64 `json:"hidden"`      // D; there are as many heads, and blocks, as it has 64
+	Hidden   int64 `json:"hidden"`      // D. The numbers of heads and of blocks are both D/64.
 	Context  int64 `json:"context"`     // width of the text features
 	Pooled   int64 `json:"pooled"`      // width of the pooled text features
 	Grid     int64 `json:"grid"`        // rows and columns of the learned positions
-	Dual     int64 `json:"dual_blocks"` // the first blocks, in which the image also attends to itself alone
+	Dual     int64 `json:"dual_blocks"` // number of leading blocks with a second, image-only self-attention
 }
 
 const (
 	headSize = 64
 	patch    = 2
-	pixels   = 8 // per latent cell and direction
+	pixels   = 8 // pixels per latent cell in each direction
 	eps      = 1e-6
-	wider    = 4 // feed-forward layers, than the streams
+	wider    = 4 // expansion factor of a feed-forward layer
 	maxGrid  = 1024
 )
 
-// Arch is "sd35".
+// Arch returns "sd35".
 func (f Model) Arch() string { return name }
 
-// blocks counts them; there are as many heads.
+// blocks returns the number of blocks, which equals the number of heads.
 func (f Model) blocks() int64 { return f.Hidden / headSize }
 
-// parts are what the graphs of one model share.
+// parts holds the values and constants that the graphs of one model share.
 type parts struct {
 	Model
 	x, timestep, context, y graph.Value
@@ -51,7 +49,7 @@ type parts struct {
 	freqs, rows, columns    graph.Constant
 }
 
-// middle is where n rows or columns begin that lie in the middle of the grid.
+// middle returns the first index of n rows or columns that are centred in the grid.
 func (f Model) middle(n graph.Expr) graph.Expr {
 	free := graph.Diff(graph.Int(f.Grid), n)
 	return graph.Diff(free, graph.CeilDiv(free, graph.Int(2)))
@@ -86,7 +84,7 @@ func (f Model) dims() []graph.Dim {
 	}
 }
 
-// Build writes the model as a graph.
+// Build returns the model's computation graph.
 func (f Model) Build(arch.Options) *graph.Model {
 	p := f.shared()
 	m := &graph.Model{
@@ -113,8 +111,8 @@ func (f Model) Build(arch.Options) *graph.Model {
 	return layers.Finish(m)
 }
 
-// head makes img, txt and vec: silu of the embedded time and pooled text, which is all
-// that blocks take of them.
+// head computes img, txt and vec. vec is silu of the embedded time and pooled text, the only form in which blocks
+// use them.
 func (p parts) head() graph.Graph {
 	b := &layers.Builder{}
 	x, timestep, context, y := b.Input(p.x), b.Input(p.timestep), b.Input(p.context), b.Input(p.y)
@@ -136,7 +134,7 @@ func (p parts) head() graph.Graph {
 	return b.Graph
 }
 
-// embedded is mlp.2(silu(mlp.0(x))) of x [B,in].
+// embedded computes mlp.2(silu(mlp.0(x))) for x [B,in].
 func (p parts) embedded(b *layers.Builder, name string, x layers.Val) layers.Val {
 	h := b.Linear(name+".mlp.0", name+".mlp.0", p.Hidden, b.Graph.Values[x].Shape[1].Value, x)
 	h = b.Linear(name, name+".mlp.2", p.Hidden, p.Hidden, b.Like(graph.OpSiLU, graph.Attrs{}, name+".silu", h))
@@ -144,9 +142,9 @@ func (p parts) embedded(b *layers.Builder, name string, x layers.Val) layers.Val
 	return h
 }
 
-// block is one of a run that begins with the checkpoint's block first, with so many
-// chunks of modulation for the image and the text. Where those of the text are two, as
-// in the last block, only its keys and values count and it stays as it is.
+// block builds the block of a run that starts at the checkpoint's block first. ofImage and ofText are the numbers
+// of modulation chunks. With two chunks, as in the last block, the text only supplies keys and values and is
+// unchanged.
 func (p parts) block(first int64, ofImage, ofText int) graph.Graph {
 	b, at := &layers.Builder{}, "{i}"
 	if first > 0 {
@@ -170,10 +168,10 @@ func (p parts) block(first int64, ofImage, ofText int) graph.Graph {
 // stream is the image or the text in a block.
 type stream struct {
 	name    string
-	weights string // what their names begin with
+	weights string // prefix of the weights' names
 	x       layers.Val
-	// mod are shift, scale and gate of the attention, then of the feed-forward, then of
-	// the attention to itself alone, as far as the stream has these.
+	// mod holds shift, scale and gate for the joint attention, the feed-forward layer and the second attention, in
+	// this order. A stream may have only the first ones.
 	mod []layers.Val
 }
 
@@ -184,8 +182,8 @@ func (p parts) stream(b *layers.Builder, block, name string, x, vec layers.Val, 
 	return s
 }
 
-// heads are the queries, keys and values of LN(x)·(1+scale)+shift, the first two
-// normalised; first is where its chunks stand in s.mod.
+// heads computes the normalised queries, normalised keys and values of LN(x)·(1+scale)+shift. first is the index
+// of the shift in s.mod.
 func (p parts) heads(b *layers.Builder, s stream, attention string, first int) [3]layers.Val {
 	name, weights, d := s.name+"."+attention, s.weights+attention+".", graph.Int(p.Hidden)
 	qkv := b.Linear(name+".qkv", weights+"qkv", 3*p.Hidden, p.Hidden, b.Modulated(name+".mod", s.x, s.mod[first+1], s.mod[first]))
@@ -201,14 +199,14 @@ func (p parts) heads(b *layers.Builder, s stream, attention string, first int) [
 	}
 }
 
-// joint is what text and image find in both.
+// joint builds the joint attention and returns its results for the text and the image.
 func (p parts) joint(b *layers.Builder, img, txt stream) []layers.Val {
 	t, i, all := p.heads(b, txt, "attn", 0), p.heads(b, img, "attn", 0), graph.D("S")
 	o := b.Attention(b.Concat("q", 1, all, t[0], i[0]), b.Concat("k", 1, all, t[1], i[1]), b.Concat("v", 1, all, t[2], i[2]))
 	return b.Split(o, 1, []string{"context.found", "x.found"}, graph.D("S_txt"), graph.D("S_img"))
 }
 
-// after is the stream behind its attention and feed-forward.
+// after adds the attention's result and the feed-forward layer to a stream.
 func (p parts) after(b *layers.Builder, s stream, found layers.Val) layers.Val {
 	d, gated := p.Hidden, func(name string, x, gate, y layers.Val) layers.Val {
 		return b.Like(graph.OpGatedAdd, graph.Attrs{}, s.name+name, x, gate, y)
@@ -227,8 +225,7 @@ func (p parts) after(b *layers.Builder, s stream, found layers.Val) layers.Val {
 	return gated(".out", x, s.mod[5], h)
 }
 
-// tail goes back to the latent; the features of its linear lie in the order row,
-// column, channel.
+// tail projects the image back to the latent. The linear's features are ordered by row, column and channel.
 func (p parts) tail() graph.Graph {
 	b := &layers.Builder{}
 	img, vec := b.Input(p.img), b.Input(p.vec)

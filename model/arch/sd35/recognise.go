@@ -10,13 +10,13 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Markers are the learned positions under diffusers' names, and a block's weight under
-// ComfyUI's, where the positions have a name that other models give to theirs.
+// Markers returns a block's weight under ComfyUI's names, and the learned positions under diffusers'. ComfyUI's
+// name for the positions also occurs in other models.
 func (Family) Markers() []string {
 	return []string{"joint_blocks.0.context_block.attn.qkv.weight", "pos_embed.pos_embed"}
 }
 
-// Claims looks for learned positions beside blocks of two streams.
+// Claims reports whether there are learned positions and two-stream blocks.
 func (Family) Claims(own map[string]arch.Tensor) bool {
 	blocks := "joint_blocks."
 	if _, ok := own["pos_embed"]; !ok {
@@ -44,7 +44,7 @@ func (family Family) Recognise(file arch.File) (*arch.Recognised, error) {
 	return r, nil
 }
 
-// names are those of the tensors whose shapes tell hyper-parameters.
+// names lists the tensors whose shapes determine the hyper-parameters.
 type names struct{ patches, positions, text, pooled, blocks, norm, dual string }
 
 func ownNames() names {
@@ -92,7 +92,7 @@ func (family Family) model(file arch.File, n names) (f Model, err error) {
 	return f, err
 }
 
-// grid is how many rows and columns the learned positions [1,n²,D] have.
+// grid returns the side length n of the learned positions [1,n²,D].
 func grid(name string, s tensor.Shape, d int64) (int64, error) {
 	if len(s) == 3 && s[0] == 1 && s[2] == d {
 		for n := int64(1); n <= maxGrid && n*n <= s[1]; n++ {
@@ -104,7 +104,7 @@ func grid(name string, s tensor.Shape, d int64) (int64, error) {
 	return 0, arch.Malformed("tensor-shape", "tensor %s is %v, must be [1,n²,%d] for a grid of n rows and columns, at most %d", name, s, d, maxGrid)
 }
 
-// dual counts the blocks with a second attention, which are the first.
+// dual counts the blocks with a second attention. They must be the first blocks.
 func dual(file arch.File, n names, blocks int64) (count int64, err error) {
 	for i := range blocks {
 		if _, ok := file.Tensors[fmt.Sprintf("%s%d.%s", n.blocks, i, n.dual)]; !ok {
@@ -118,10 +118,10 @@ func dual(file arch.File, n names, blocks int64) (count int64, err error) {
 	return count, nil
 }
 
-// kernel is the shape of the patches' weight in files.
+// kernel returns the shape of the patch embedding's weight in files.
 func kernel(d, channels int64) tensor.Shape { return tensor.Shape{d, channels, patch, patch} }
 
-// Names are those of diffusers.
+// Names returns diffusers' names for the weights.
 func (f Model) Names() arch.Names {
 	return arch.Names{
 		Diffusers: f.diffusers(),
@@ -129,8 +129,7 @@ func (f Model) Names() arch.Names {
 	}
 }
 
-// diffusers says where every weight comes from under diffusers' names
-// (transformer_sd3.py).
+// diffusers returns the source of every weight in a file with diffusers' names (transformer_sd3.py).
 func (f Model) diffusers() arch.Sources {
 	out, d := arch.Sources{}, f.Hidden
 	part := func(tensor string, rows int64) arch.Slice { return arch.Slice{Tensor: tensor, Rows: rows} }

@@ -11,12 +11,12 @@ import (
 )
 
 const (
-	kernel3    = 3     // the side of the convolutions that a camera's path goes through
+	kernel3    = 3     // kernel size of the camera adapter's convolutions
 	unshuffled = 8 * 8 // pixels of a cell, which become channels
 )
 
-// filmed is the path of a camera as patches of the latent, which are what is added to
-// the stream (ComfyUI comfy/ldm/wan/model.py WanCamAdapter).
+// filmed embeds a camera path as one token per patch of the latent, to be added to the stream (ComfyUI
+// comfy/ldm/wan/model.py WanCamAdapter).
 func (p parts) filmed(b *layers.Builder) layers.Val {
 	const adapter = "control_adapter."
 	s, pixels := p.path.Shape, p.pixels()
@@ -42,11 +42,12 @@ func (p parts) filmed(b *layers.Builder) layers.Val {
 	return x
 }
 
-// margin is how many rows and columns of zeros pictures get: one in front, the others
-// behind, since they are cut into kernels from each of the first three.
+// margin is the number of rows and columns of zero padding: one before the image and the others after it. Kernels
+// start at each of the first three rows and columns.
 const margin = kernel3 + 1
 
-// border are a row of zeros, and for each channel of each picture its number.
+// border returns the constants for the padding: a row of zeros, and an index into it for each channel of each
+// frame.
 func (p parts) border() []graph.Constant {
 	zeros := func(name string, n graph.Expr) graph.Constant {
 		return graph.Constant{Name: name, Recipe: graph.Numbers, Shape: layers.Shape(n), Positions: []graph.Positions{{Grid: layers.Shape(n), Axes: []int{-1}}}}
@@ -55,7 +56,7 @@ func (p parts) border() []graph.Constant {
 	return []graph.Constant{zeros("border", around), zeros("border.rows", graph.Product(p.path.Shape[0], p.path.Shape[2], graph.Int(p.Hidden)))}
 }
 
-// framed is x [n,D,H2,W2] with a margin of zeros.
+// framed pads x [n,D,H2,W2] with zeros.
 func (p parts) framed(b *layers.Builder, name string, x, zeros layers.Val) layers.Val {
 	s, m, one := b.Graph.Values[x].Shape, graph.Int(margin), graph.Int(1)
 	high, wide := graph.Sum(s[2], m), graph.Sum(s[3], m)
@@ -65,8 +66,8 @@ func (p parts) framed(b *layers.Builder, name string, x, zeros layers.Val) layer
 	return b.Concat(name+".framed", 3, wide, columns[0], b.Concat(name+".higher", 2, high, rows[0], x, rows[1]), columns[1])
 }
 
-// convolved is a convolution of 3x3 over pictures x [n,H2·W2,D] with zeros around
-// them. Kernels that begin at one of nine places do not overlap, and are patches.
+// convolved builds a zero-padded 3x3 convolution over the images x [n,H2·W2,D]. For each of nine starting offsets
+// the kernels do not overlap, so they can be computed as patches.
 func (p parts) convolved(b *layers.Builder, name, weight string, x, zeros layers.Val) layers.Val {
 	n, d := b.Graph.Values[x].Shape[0], graph.Int(p.Hidden)
 	h, w, h3, w3, side := graph.D("H2"), graph.D("W2"), graph.D("H3"), graph.D("W3"), graph.Int(kernel3)
@@ -76,7 +77,7 @@ func (p parts) convolved(b *layers.Builder, name, weight string, x, zeros layers
 	}
 	image := node(graph.OpTranspose, graph.Attrs{Perm: []int{0, 3, 1, 2}}, name+".image", b.Reshape(name+".grid", layers.Shape(n, h, w, d), x), n, d, h, w)
 	image = p.framed(b, name, image, zeros)
-	// from is what of x lies behind the first so many along an axis, in whole kernels.
+	// from slices whole elements of x along an axis, starting at first.
 	from := func(name string, x layers.Val, axis int, first int64, whole graph.Expr) layers.Val {
 		rest := graph.Diff(b.Graph.Values[x].Shape[axis], graph.Sum(graph.Int(first), whole))
 		return b.Split(x, axis, []string{name + ".before", name, name + ".behind"}, graph.Int(first), whole, rest)[1]

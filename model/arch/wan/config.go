@@ -5,9 +5,9 @@ package wan
 
 import "github.com/distorch/distorch/model/arch"
 
-// refuseOtherClass refuses by name a file whose configuration selects a class of
-// ComfyUI that this family does not compute (comfy/supported_models.py). Some of
-// these models have exactly the tensors of a plain one.
+// refuseOtherClass returns an error that names the model, if the file's configuration selects a ComfyUI class that
+// this family does not compute (comfy/supported_models.py). Some of these models have exactly the tensors of a
+// supported one.
 func refuseOtherClass(config arch.TransformerConfig) error {
 	modelType, _ := config["model_type"].(string)
 	name := map[string]string{

@@ -10,10 +10,11 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// kernel is the shape of the patches' weight in files.
+// kernel returns the shape of the patch embedding's weight in files.
 func kernel(d, channels int64) tensor.Shape { return tensor.Shape{d, channels, 1, patch, patch} }
 
-// Names are those of diffusers, which has no models with a reference or a camera.
+// Names returns diffusers' names and the stored shapes of convolutions. diffusers has no models with a reference
+// or a camera.
 func (f Model) Names() arch.Names {
 	n := arch.Names{Shapes: map[string]tensor.Shape{"patch_embedding.weight": kernel(f.Hidden, f.Channels+f.Concat)}}
 	if f.Control > 0 {
@@ -34,8 +35,7 @@ func (f Model) Names() arch.Names {
 	return n
 }
 
-// diffusers says where every weight comes from under diffusers' names
-// (transformer_wan.py).
+// diffusers returns the source of every weight in a file with diffusers' names (transformer_wan.py).
 func (f Model) diffusers() map[string]arch.Source {
 	out := map[string]arch.Source{}
 	add := func(to, from string, rows int64) {

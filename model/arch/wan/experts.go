@@ -5,9 +5,8 @@ package wan
 
 import "github.com/distorch/distorch/model/arch"
 
-// experts are those of WAN 2.2's models of 14B, which no shape tells from WAN 2.1's:
-// their boundary is that of the models that see an image, or of those that do not
-// (Wan-Video/Wan2.2 wan/configs). The model of 5B stands alone.
+// experts describes the two experts of WAN 2.2's 14B models, whose shapes equal WAN 2.1's. The boundary depends on
+// whether the model takes an image (Wan-Video/Wan2.2 wan/configs). The 5B model has no experts.
 func (f Model) experts() *arch.Experts {
 	if f.framewise() || f.Image > 0 {
 		return nil

@@ -38,30 +38,29 @@ const (
 // Family is WAN.
 type Family struct{}
 
-// Name is "wan".
+// Name returns "wan".
 func (Family) Name() string { return name }
 
-// Title is "WAN".
+// Title returns "WAN".
 func (Family) Title() string { return title }
 
-// Params reads a Model.
+// Params parses stored hyper-parameters into a Model.
 func (Family) Params(values map[string]string) (arch.Params, error) {
 	return arch.ReadParams[Model](values)
 }
 
-// Smallest is a text to video model of one block.
+// Smallest returns a text-to-video model with one block.
 func (Family) Smallest() arch.Params {
 	return Model{Channels: 16, Hidden: 64, Heads: 2, MLP: 128, Context: 64, Blocks: 1}
 }
 
-// channelsBeside are the image to video models' beside the noise: a mask's and the
-// image's latent.
+// channelsBeside is the number of concat channels of the image-to-video models: a mask and the image's latent.
 const channelsBeside = maskChannels + 16
 
 const maskChannels = 4
 
-// Published are the sizes of Alibaba's models. The text to video model of 14B and
-// both of WAN 2.2's share theirs.
+// Published returns the sizes of Alibaba's models. The 14B text-to-video model and both experts of WAN 2.2 have
+// the same sizes.
 func (Family) Published() []arch.Published {
 	const text, clip = 4096, 1280
 	small := Model{Channels: 16, Hidden: 1536, Heads: 12, MLP: 8960, Context: text, Blocks: 30}
@@ -118,10 +117,10 @@ func (Family) Published() []arch.Published {
 	}
 }
 
-// Traits are WAN's: its VAEs' latents, and the noise levels of ModelSamplingSD3 at
-// shift 8 (ComfyUI comfy/supported_models.py).
+// Traits returns the latents of WAN's VAEs, and the noise levels of ModelSamplingSD3 at shift 8 (ComfyUI
+// comfy/supported_models.py).
 func (f Model) Traits() arch.Traits {
-	unread := []string{"denoise_mask"} // of which ComfyUI makes the times of frames
+	unread := []string{"denoise_mask"} // ComfyUI derives the frames' timesteps from it
 	if f.Image == 0 {
 		unread = append(unread, "clip_fea")
 	}
@@ -162,8 +161,8 @@ func (f Model) vae() string {
 	return "wan_2.1"
 }
 
-// beside is how many latents there are in Concat. Behind all but the last there may
-// be a mask's channels; ok is false where there is anything else.
+// beside returns the number of latents in Concat. Mask channels may precede the last latent. ok is false if Concat
+// has any other channels.
 func (f Model) beside() (latents int64, ok bool) {
 	latents = f.Concat / f.Channels
 	rest := f.Concat - latents*f.Channels
@@ -186,7 +185,7 @@ func (f Model) usual() map[string]int64 {
 	return usual
 }
 
-// pictures are the inputs made of pictures and videos.
+// pictures returns the inputs that are derived from images and videos.
 func (f Model) pictures() (out []arch.Given) {
 	if f.Reference > 0 {
 		out = append(out, arch.Given{Name: "reference_latent", Latents: 1})
@@ -203,9 +202,8 @@ func (f Model) pictures() (out []arch.Given) {
 	return out
 }
 
-// given makes the channels that say 1 where the image's latent is given, of a mask
-// that says so of what is to be made anew (ComfyUI comfy/model_base.py
-// WAN21.concat_cond).
+// given inverts a denoising mask, so that it is 1 where the image's latent is supplied, and repeats it for each
+// mask channel (ComfyUI comfy/model_base.py WAN21.concat_cond).
 func given(mask []float32, _, _, _ int) []float32 {
 	out := make([]float32, len(mask))
 	for i, v := range mask {
@@ -228,7 +226,7 @@ func (f Model) Widen(weight string, to tensor.Shape) (arch.Params, error) {
 	return f, nil
 }
 
-// Check bounds hyper-parameters that someone else wrote.
+// Check validates hyper-parameters from an untrusted source.
 func (f Model) Check() error {
 	if f.Hidden < 1 || f.Heads < 1 || f.Hidden > arch.MaxWidth || f.Blocks < 1 || f.Blocks > arch.MaxBlocks || f.Hidden%f.Heads != 0 || f.headSize() < 6 || f.headSize()%2 != 0 {
 		return errors.New("its width, heads or number of blocks are of no model")

@@ -8,19 +8,18 @@ import (
 	"github.com/distorch/distorch/model/graph"
 )
 
-// maxBehind bounds the frames behind a video's: pictures of what is to be in it.
+// maxBehind is the maximum number of subject images that are appended to a video's frames.
 const maxBehind = 16
 
-// appended says whether a request may bring frames that stand behind the video's.
+// appended reports whether a request may append frames to the video's.
 func (f Model) appended() bool {
 	return f.Concat == 0 && f.Camera == 0 && f.Control == 0 && !f.framewise() && !f.Causal
 }
 
-// whole says whether latents must be of whole patches, since what goes with them is
-// not padded.
+// whole reports whether latents must consist of whole patches, because their accompanying inputs are not padded.
 func (f Model) whole() bool { return f.Reference > 0 || f.Camera > 0 || f.Control > 0 }
 
-// sides are the height and width of a latent, in cells.
+// sides returns the height and width of a latent, in cells.
 func (f Model) sides() (h, w graph.Expr) {
 	if f.whole() {
 		return graph.Product(graph.Int(patch), graph.D("H2")), graph.Product(graph.Int(patch), graph.D("W2"))
@@ -28,7 +27,7 @@ func (f Model) sides() (h, w graph.Expr) {
 	return graph.D("h"), graph.D("w")
 }
 
-// frames are those of the stream: a reference's, the video's and what is behind it.
+// frames counts the stream's frames: a reference, the video and the appended frames.
 func (f Model) frames() graph.Expr {
 	if f.Reference > 0 || f.appended() {
 		return graph.D("F")
@@ -39,7 +38,7 @@ func (f Model) frames() graph.Expr {
 func (f Model) dims() []graph.Dim {
 	longest := int64(256)
 	if f.Camera > 0 {
-		longest = 128 // whose kernels are nine times the stream
+		longest = 128 // the camera's kernels are nine times as large as the stream
 	}
 	dims := []graph.Dim{
 		layers.Batch(), layers.TextTokens(),
@@ -82,12 +81,12 @@ func (f Model) dims() []graph.Dim {
 	return append(dims, layers.Derived("S", graph.Product(f.frames(), graph.D("H2"), graph.D("W2"))))
 }
 
-// tokensOf are those of so many frames.
+// tokensOf counts the tokens in the given number of frames.
 func tokensOf(frames graph.Expr) graph.Expr {
 	return graph.Product(frames, graph.D("H2"), graph.D("W2"))
 }
 
-// referred puts a reference in front of the stream, with the time of the first frame.
+// referred prepends a reference to the stream, with the timestep of the first frame.
 func (p parts) referred(b *layers.Builder, stream, timestep layers.Val) (withOne, times layers.Val) {
 	n, r, tokens := graph.D("B"), graph.D("R"), tokensOf(graph.Int(1))
 	patches := b.Node(graph.OpPatchify, graph.Attrs{Patch: [2]int64{patch, patch}}, "reference.patches", graph.Compute,
@@ -102,7 +101,7 @@ func (p parts) referred(b *layers.Builder, stream, timestep layers.Val) (withOne
 	return stream, timestep
 }
 
-// ofVideo are the rows of out [B,S,…] that are the video's.
+// ofVideo returns the video's rows of out [B,S,…].
 func (p parts) ofVideo(b *layers.Builder, out layers.Val) layers.Val {
 	var names []string
 	var extents []graph.Expr

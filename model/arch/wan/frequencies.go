@@ -5,8 +5,8 @@ package wan
 
 import "math"
 
-// frequencies are 10000^(-k/128) in float32 as PyTorch's power has them on a CPU,
-// five of them one last bit beside the nearest.
+// frequencies returns 10000^(-k/128) in float32, as PyTorch's pow computes it on a CPU. Five values are one ulp
+// from the nearest float32.
 func frequencies() []float32 {
 	out := make([]float32, sinusoid/2)
 	for k, bits := range [sinusoid / 2]uint32{

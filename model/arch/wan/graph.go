@@ -12,33 +12,32 @@ import (
 	"github.com/distorch/distorch/model/graph"
 )
 
-// Model holds the hyper-parameters of a WAN transformer (Wan-Video/Wan2.1
-// wan/modules/model.py, ComfyUI comfy/ldm/wan/model.py): one stream of patches of
-// the latent's frames, whose blocks attend to themselves, then to the text.
+// Model holds the hyper-parameters of a WAN transformer (Wan-Video/Wan2.1 wan/modules/model.py, ComfyUI
+// comfy/ldm/wan/model.py). It has one stream with the patches of the latent's frames. Each block runs
+// self-attention, then cross-attention to the text.
 //
-// A request brings x [B,Channels,T,h,w] and timestep [B], of a model with a VAE of
-// its own [B,T], with every forward and, as conditioning, context [B,S_txt,Context]
-// and what the model takes of:
-//   - concat [B,Concat,T,h,w] and clip_fea [B,ImageRows,Image], of pictures;
-//   - reference_latent [B,Reference,h,w], a frame in front of the video's, and
-//     time_dim_concat [B,Channels,E,h,w], frames behind them;
-//   - camera_conditions [B,Camera,T,height,width], the path of a camera;
+// Every forward takes x [B,Channels,T,h,w] and timestep [B], or [B,T] for the 5B model. The conditioning is
+// context [B,S_txt,Context] and, depending on the model:
+//   - concat [B,Concat,T,h,w] and clip_fea [B,ImageRows,Image], from images.
+//   - reference_latent [B,Reference,h,w], a frame before the video's frames.
+//   - time_dim_concat [B,Channels,E,h,w], frames after the video's frames.
+//   - camera_conditions [B,Camera,T,height,width], a camera path.
 //   - vace_context [B,N,Control,T,h,w] and vace_strength [N], control videos.
 type Model struct {
 	Channels  int64 `json:"channels"`        // of the latent
-	Concat    int64 `json:"concat_channels"` // beside the noise
+	Concat    int64 `json:"concat_channels"` // additional input channels
 	Hidden    int64 `json:"hidden"`          // D
 	Heads     int64 `json:"heads"`           //
 	MLP       int64 `json:"mlp"`             // width of the feed-forward layers
 	Context   int64 `json:"context"`         // width of the text features
 	Blocks    int64 `json:"blocks"`          //
-	Image     int64 `json:"image"`           // width of an image's features; 0 for models that take none
-	ImageRows int64 `json:"image_rows"`      // of an image, or of two that have learned positions
+	Image     int64 `json:"image"`           // width of the image features, or 0 if the model takes none
+	ImageRows int64 `json:"image_rows"`      // rows of features: of one image, or of two with learned positions
 	Positions bool  `json:"image_positions"`
-	Reference int64 `json:"reference_channels"` // of a reference's latent; 0 for models that take none
-	Camera    int64 `json:"camera_channels"`    // of a camera's path, 0 likewise
-	Control   int64 `json:"control_channels"`   // of a control video, 0 likewise
-	Controls  int64 `json:"control_blocks"`     // that control videos go through, evenly spread over Blocks
+	Reference int64 `json:"reference_channels"` // channels of a reference latent, or 0
+	Camera    int64 `json:"camera_channels"`    // channels of a camera path, or 0
+	Control   int64 `json:"control_channels"`   // channels of a control video, or 0
+	Controls  int64 `json:"control_blocks"`     // blocks for control videos, spread evenly over Blocks
 	// Causal is set if x is one chunk of a video, which also attends to the cached keys and values of earlier
 	// chunks (ComfyUI comfy/ldm/wan/ar_model.py). Every forward then has a state header, and the batch is 1.
 	Causal bool `json:"causal,omitempty"`
@@ -46,14 +45,14 @@ type Model struct {
 
 const (
 	patch    = 2
-	frames   = 4 // of a latent cell
+	frames   = 4 // video frames per latent frame
 	theta    = 10000
-	sinusoid = 256 // width of the embedding of a time
+	sinusoid = 256 // width of a timestep's embedding
 	eps      = 1e-6
 	epsImage = 1e-5 // of the norms of an image's features
 )
 
-// Arch is "wan".
+// Arch returns "wan".
 func (f Model) Arch() string { return name }
 
 func (f Model) headSize() int64 { return f.Hidden / f.Heads }
@@ -65,20 +64,19 @@ func (f Model) pixels() int64 {
 	return 8
 }
 
-// framewise says whether each frame of the latent has a time of its own, 0 if it is
-// given.
+// framewise reports whether each latent frame has its own timestep. A supplied frame has timestep 0.
 func (f Model) framewise() bool { return f.Channels == channels5B }
 
-// parts are what the graphs of one model share. Vectors of modulation have a row for
-// each part of x [B,S,D] that has a time, which is of each tokens long.
+// parts holds the values and constants that the graphs of one model share. x [B,S,D] consists of rows ranges of
+// each tokens. Every range has its own timestep and modulation row.
 type parts struct {
 	Model
 	rows, each graph.Expr
 
 	x, timestep, context, concat, image  graph.Value
-	reference, behind, path, video, much graph.Value // of what only some models take
+	reference, behind, path, video, much graph.Value // inputs of some variants
 	stream, time, mod, txt, img          graph.Value
-	control, strength                    graph.Value // control videos as blocks take them
+	control, strength                    graph.Value // embedded control videos and their strengths
 	cos, sin, freqs, first               graph.Constant
 }
 
@@ -116,7 +114,7 @@ func (f Model) shared() parts {
 	return p
 }
 
-// Build writes the model as a graph.
+// Build returns the model's computation graph.
 func (f Model) Build(o arch.Options) *graph.Model {
 	if o.ImageRows > 0 && f.Image > 0 {
 		f.ImageRows = o.ImageRows
@@ -157,8 +155,7 @@ func (f Model) Build(o arch.Options) *graph.Model {
 	return layers.Finish(m)
 }
 
-// head makes the stream, the time and its modulation of all blocks, and the text and
-// the image as blocks attend to them.
+// head computes the stream, the embedded time, the blocks' shared modulation, and the embedded text and image.
 func (p parts) head() graph.Graph {
 	b := &layers.Builder{}
 	x, timestep, context := b.Input(p.x), b.Input(p.timestep), b.Input(p.context)
@@ -203,7 +200,7 @@ func (p parts) head() graph.Graph {
 	return b.Graph
 }
 
-// patches are those of x [n,c,t,h,w], frame by frame: [n,t·H2·W2,4·c].
+// patches splits x [n,c,t,h,w] into patches frame by frame, giving [n,t·H2·W2,4·c].
 func (p parts) patches(b *layers.Builder, name string, x layers.Val) layers.Val {
 	s := b.Graph.Values[x].Shape
 	n, c, t, h, w := s[0], s[1], s[2], s[3], s[4]
@@ -214,19 +211,19 @@ func (p parts) patches(b *layers.Builder, name string, x layers.Val) layers.Val 
 	return b.Reshape(name+".tokens", layers.Shape(n, graph.Product(t, tokens), features), x)
 }
 
-// showCells shows tokens [n,S,D] as upstream's convolutions have them, channels first.
+// showCells taps tokens [n,S,D] with the channels first, as upstream's convolutions return them.
 func showCells(b *layers.Builder, name string, tokens layers.Val) {
 	s := b.Graph.Values[tokens].Shape
 	b.Tap(name, graph.TapHeadsFirst, b.Reshape(name+".cells", layers.Shape(s[0], s[1], s[2], graph.Int(1)), tokens))
 }
 
-// between is second(op(first(x))), from in over mid to out elements.
+// between computes second(op(first(x))), with the widths in, mid and out.
 func (p parts) between(b *layers.Builder, op graph.Op, name, first, second string, out, mid, in int64, x layers.Val) layers.Val {
 	h := b.Linear(name+".first", first, mid, in, x)
 	return b.Linear(name, second, out, mid, b.Like(op, graph.Attrs{}, name+".between", h))
 }
 
-// seen is the image as blocks attend to it.
+// seen embeds the image features for cross-attention.
 func (p parts) seen(b *layers.Builder) layers.Val {
 	x := b.Cast("clip_fea.cast", graph.Compute, b.Input(p.image))
 	if p.Positions {
@@ -240,7 +237,7 @@ func (p parts) seen(b *layers.Builder) layers.Val {
 	return x
 }
 
-// timed reads x [B,S,D] as the parts of it that have a time each.
+// timed reshapes x [B,S,D] into one batch element per timestep.
 func (p parts) timed(b *layers.Builder, name string, x layers.Val) layers.Val {
 	if !p.framewise() {
 		return x
@@ -256,7 +253,7 @@ func (p parts) joined(b *layers.Builder, name string, x layers.Val) layers.Val {
 	return b.Reshape(name, p.stream.Shape, x)
 }
 
-// runs are all blocks, alike unless control videos go with them.
+// runs returns the runs of blocks. There is one unless the model takes control videos.
 func (p parts) runs() []graph.Run {
 	if p.Control > 0 {
 		return p.controlled()
@@ -274,13 +271,13 @@ func (p parts) modulated(b *layers.Builder, name string, x, scale, shift layers.
 	return p.joined(b, name+".all", b.Modulated(name, p.timed(b, name+".timed", x), scale, shift))
 }
 
-// gated is x + gate·y.
+// gated computes x + gate·y.
 func (p parts) gated(b *layers.Builder, name string, x, gate, y layers.Val) layers.Val {
 	out := b.Like(graph.OpGatedAdd, graph.Attrs{Fused: true}, name, p.timed(b, name+".x", x), gate, p.timed(b, name+".y", y))
 	return p.joined(b, name+".all", out)
 }
 
-// view is what blocks see beside x.
+// view holds a block's inputs other than x.
 type view struct{ mod, txt, img, cos, sin, first layers.Val }
 
 func (p parts) view(b *layers.Builder) view {
@@ -291,7 +288,7 @@ func (p parts) view(b *layers.Builder) view {
 	return v
 }
 
-// nth is the number in a weight's name of the block so many behind a run's own.
+// nth returns the template for the block number i+more in a weight's name.
 func nth(more int64) string {
 	if more == 0 {
 		return "{i}"
@@ -299,15 +296,15 @@ func nth(more int64) string {
 	return fmt.Sprintf("{i+%d}", more)
 }
 
-// block is the block so many behind the run's own.
+// block builds the checkpoint's block i+more, where i counts within the run.
 func (p parts) block(b *layers.Builder, more int64, x layers.Val, v view) layers.Val {
 	x = p.layer(b, "blocks."+nth(more)+".", x, v)
 	b.Tap("block."+nth(more), graph.TapAsIs, x)
 	return x
 }
 
-// layer is a block whose weights begin so, on the stream or on videos [B,n·S,D] that
-// do not see each other.
+// layer builds a block whose weight names start with weights. x is the stream, or n videos [B,n·S,D] that do not
+// attend to each other.
 func (p parts) layer(b *layers.Builder, weights string, x layers.Val, v view) layers.Val {
 	table := b.Reshape("table.row", layers.Shape(graph.Int(1), graph.Int(6*p.Hidden)), b.Table("table", weights+"modulation", v.first, 1, 6, p.Hidden))
 	m := b.Chunks("mod", p.Hidden, b.Like(graph.OpAdd, graph.Attrs{}, "mod.block", v.mod, table), "shift1", "scale1", "gate1", "shift2", "scale2", "gate2")
@@ -338,7 +335,8 @@ func (p parts) attendSelf(b *layers.Builder, q, k, v layers.Val, in view) layers
 	return b.Attend(p.apart(b, "q", q), p.apart(b, "k", k), p.apart(b, "v", v), in.cos, in.sin)
 }
 
-// heads is a linear of x, normalised as a whole unless norm is empty, in heads.
+// heads applies a linear to x and splits the result into heads. Unless norm is empty, it first normalises over all
+// heads.
 func (p parts) heads(b *layers.Builder, name, weight, norm string, x layers.Val) layers.Val {
 	s := b.Graph.Values[x].Shape
 	h := b.Linear(name+".flat", weight, p.Hidden, p.Hidden, x)
@@ -348,7 +346,7 @@ func (p parts) heads(b *layers.Builder, name, weight, norm string, x layers.Val)
 	return b.Reshape(name, layers.Shape(s[0], s[1], graph.Int(p.Heads), graph.Int(p.headSize())), h)
 }
 
-// apart reads heads of several videos as of one each.
+// apart moves each control video into its own batch element.
 func (p parts) apart(b *layers.Builder, name string, heads layers.Val) layers.Val {
 	s := b.Graph.Values[heads].Shape
 	if p.Control == 0 {
@@ -357,7 +355,7 @@ func (p parts) apart(b *layers.Builder, name string, heads layers.Val) layers.Va
 	return b.Reshape(name+".apart", layers.Shape(graph.Product(s[0], graph.CeilDiv(s[1], graph.D("S"))), graph.D("S"), s[2], s[3]), heads)
 }
 
-// look is what the queries find in the text or the image, by weights that end so.
+// look builds cross-attention from q to the text or the image. ending is the suffix of the weights' names.
 func (p parts) look(b *layers.Builder, name, weights, ending string, q, at layers.Val) layers.Val {
 	k, v := p.heads(b, name+".k", weights+"k"+ending, weights+"norm_k"+ending, at), p.heads(b, name+".v", weights+"v"+ending, "", at)
 	o := b.Like(graph.OpAttention, graph.Attrs{Scale: 1 / math.Sqrt(float64(p.headSize()))}, name+".heads", q, k, v)
@@ -365,8 +363,7 @@ func (p parts) look(b *layers.Builder, name, weights, ending string, q, at layer
 	return b.Reshape(name+".found", layers.Shape(s[0], s[1], graph.Int(p.Hidden)), o)
 }
 
-// tail takes the stream back to the latent; the features of its last linear lie in
-// the order row, column, channel.
+// tail projects the stream back to the latent. The last linear's features are ordered by row, column and channel.
 func (p parts) tail() graph.Graph {
 	b := &layers.Builder{}
 	x, time, first := b.Input(p.stream), b.Input(p.time), b.Constant(p.first)

@@ -5,11 +5,11 @@ package wan
 
 import "github.com/distorch/distorch/model/arch"
 
-// channels5B are those of the 5B model's latents, which have a VAE of their own.
+// channels5B is the number of latent channels of the 5B model, which has its own VAE.
 const channels5B = 48
 
-// latent is what WAN's VAEs make, a cell for 4 frames, normalised by channel
-// (ComfyUI comfy/latent_formats.py Wan21, Wan22).
+// latent describes the latents of WAN's VAEs: 4 video frames per latent frame, normalised by channel (ComfyUI
+// comfy/latent_formats.py Wan21, Wan22).
 func (f Model) latent() arch.Latent {
 	l := arch.Latent{Channels: f.Channels, Scale: 1, Pixels: f.pixels(), Frames: frames}
 	switch f.Channels {

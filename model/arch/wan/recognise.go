@@ -10,14 +10,13 @@ import (
 	"github.com/distorch/distorch/model/arch"
 )
 
-// Markers are the modulation of the head under ComfyUI's names, and of the blocks
-// under diffusers'.
+// Markers returns the head's modulation under ComfyUI's names, and the blocks' modulation under diffusers'.
 func (Family) Markers() []string {
 	return []string{"head.modulation", "condition_embedder.time_proj.weight"}
 }
 
-// Claims looks for what no other family has; a linear may be quantised and have
-// other tensors then.
+// Claims reports whether a marker exists, which no other family has. It matches a prefix, because a quantised
+// layer has other tensors.
 func (Family) Claims(own map[string]arch.Tensor) bool {
 	if _, ok := own["head.modulation"]; ok {
 		return true
@@ -25,10 +24,10 @@ func (Family) Claims(own map[string]arch.Tensor) bool {
 	return arch.Has(own, "condition_embedder.time_proj.")
 }
 
-// runs ends the refusal of a relative.
+// runs ends the error message for an unsupported related model.
 const runs = "of WAN the models that make videos of text, pictures, control videos and a camera's path are supported"
 
-// relatives are models on top of WAN, by what they add to its names.
+// relatives lists models that are built on WAN, each with a tensor prefix that identifies it.
 func relatives() [][2]string {
 	return [][2]string{
 		{"casual_audio_encoder.", "WAN S2V"},
@@ -63,8 +62,8 @@ func (family Family) Recognise(file arch.File) (*arch.Recognised, error) {
 	return r, nil
 }
 
-// variant is what people call such a model. The text to video models of 2.1 and 2.2
-// have the same shapes, and so have image to video and Fun's inpaint models.
+// variant returns the model's display name. The text-to-video models of 2.1 and 2.2 have the same shapes. So do
+// image-to-video and Fun's inpaint models.
 func (f Model) variant() string {
 	version := " 2.2"
 	if f.Image > 0 {
@@ -91,7 +90,7 @@ func (f Model) variant() string {
 	return title + " text to video"
 }
 
-// names are those of the tensors whose shapes tell hyper-parameters.
+// names lists the tensors whose shapes determine the hyper-parameters.
 type names struct{ patches, text, mlp, head, image, positions, blocks string }
 
 func ownNames() names {
@@ -141,8 +140,8 @@ func (family Family) model(file arch.File, n names) (f Model, err error) {
 	return f, f.refuse()
 }
 
-// guided reads the hyper-parameters of what makes a video of more than text and
-// pictures. Their tensors have the same names in all files.
+// guided reads the hyper-parameters for references, camera paths and control videos. Their tensors have the same
+// names in all files.
 func (family Family) guided(file arch.File, f *Model) (err error) {
 	read := file.Extents(family, &err)
 	has := func(name string) bool { _, ok := file.Tensors[name]; return ok }
@@ -162,7 +161,7 @@ func (family Family) guided(file arch.File, f *Model) (err error) {
 	return err
 }
 
-// refuse says why no program runs a model whose files are sound by themselves.
+// refuse returns an error for a well-formed model that no client can run.
 func (f Model) refuse() error {
 	kinds := 0
 	for _, n := range []int64{f.Control, f.Camera, f.Reference} {
@@ -182,10 +181,10 @@ func (f Model) refuse() error {
 	return f.refuseCausal()
 }
 
-// imageRows are the features that CLIP has of a picture.
+// imageRows is the number of feature rows that CLIP produces for an image.
 const imageRows = 257
 
-// heads have 128 elements unless the metadata says how many there are.
+// heads returns the number of heads from the metadata. By default, a head has 128 elements.
 func heads(file arch.File, d int64) (int64, error) {
 	const size = 128
 	text, ok := file.Metadata["num_heads"]

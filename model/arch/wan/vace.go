@@ -11,11 +11,11 @@ import (
 )
 
 const (
-	maxControls      = 2  // videos that a request may bring
+	maxControls      = 2  // maximum number of control videos in a request
 	maxControlBlocks = 32 // two runs of blocks each
 )
 
-// watched are the control videos as blocks take them.
+// watched embeds the control videos.
 func (p parts) watched(b *layers.Builder) layers.Val {
 	s := p.video.Shape
 	x := b.Reshape("vace_context.videos", layers.Shape(graph.Product(s[0], s[1]), s[2], s[3], s[4], s[5]), b.Cast("vace_context.cast", graph.Compute, b.Input(p.video)))
@@ -23,9 +23,8 @@ func (p parts) watched(b *layers.Builder) layers.Val {
 	return b.Reshape("control", p.control.Shape, x)
 }
 
-// controlled are a model's blocks where every so many-th adds to the stream what a
-// block of its own makes of the control videos (ComfyUI comfy/ldm/wan/model.py
-// VaceWanModel).
+// controlled returns the runs of a VACE model. At regular intervals, a control block processes the control videos
+// and adds its result to the stream (ComfyUI comfy/ldm/wan/model.py VaceWanModel).
 func (p parts) controlled() (runs []graph.Run) {
 	state, every := []graph.Value{p.stream, p.control}, p.Blocks/p.Controls
 	for k := range p.Controls {
@@ -42,7 +41,7 @@ func (p parts) controlled() (runs []graph.Run) {
 	return runs
 }
 
-// steered is the model's block at, and the k-th of the control videos' own.
+// steered builds the model's block at, together with control block k.
 func (p parts) steered(k, at int64) graph.Graph {
 	b := &layers.Builder{}
 	x, control, strength := b.Input(p.stream), b.Input(p.control), b.Input(p.strength)
@@ -70,7 +69,7 @@ func (p parts) steered(k, at int64) graph.Graph {
 	return b.Graph
 }
 
-// also is x [B,S,D] plus y [B,k·S,D], k being 1, or 0 where there is no y.
+// also computes x [B,S,D] + y [B,k·S,D]. k is 1, or 0 if y is absent.
 func (p parts) also(b *layers.Builder, name string, x, y layers.Val, k graph.Expr) layers.Val {
 	tokens := b.Graph.Values[x].Shape[1]
 	without := graph.IfGreater(k, graph.Int(0), graph.Int(0), tokens)
