@@ -51,7 +51,7 @@ func (q *search) cheapest(limit, bound float64) (solution, bool) {
 }
 
 const (
-	proof  = 1e-10 // relative; what is closer counts as equal
+	proof  = 1e-10 // relative tolerance within which values count as equal
 	strict = 1 - 1e-12
 )
 

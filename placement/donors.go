@@ -129,7 +129,7 @@ func (f *searchSpace) readmitSmallNodes() {
 	f.priceNodes()
 }
 
-// loan is what a stage takes from other nodes.
+// loan is memory that a stage borrows from another node.
 type loan struct {
 	node  int
 	bytes Bytes

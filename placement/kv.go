@@ -57,7 +57,7 @@ func (t *seqGroup) chooseKVFormat(f *searchSpace) {
 	t.class += ClassKV8
 }
 
-// blockTraffic returns what a group exchanges for one block. Quantisation delays the exchange, and takes
+// blockTraffic returns a group's traffic for one block. Quantisation delays the exchange, and takes
 // compute time on CPUs.
 func (t *seqGroup) blockTraffic(of traffic) traffic {
 	if t.kvFraction == 0 {

@@ -16,8 +16,8 @@ type Ranks string
 // their memory. Agents also group different devices, with shares in proportion to their speed.
 const (
 	RanksAlike Ranks = ""
-	RanksAny   Ranks = "any"  // any devices of one numerics class
-	RanksNone  Ranks = "none" // no tensor parallelism
+	RanksAny   Ranks = "any"  // all of one numerics class
+	RanksNone  Ranks = "none" // each device has whole blocks
 )
 
 // level is the largest ratio of speeds at which devices still get equal shares. Halves compute more efficiently

@@ -12,7 +12,7 @@ import (
 )
 
 // Unshared explains why no sequence-parallel or tensor-parallel group forms although the problem's split asks
-// for one, and what would change that. It applies to problems that fit when split by layers.
+// for one, and suggests remedies. It applies to problems that fit when split by layers.
 func Unshared(p Problem) string {
 	why, advice := unshared(p)
 	return strings.Join(append([]string{why}, advice...), "; ")

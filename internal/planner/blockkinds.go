@@ -91,7 +91,7 @@ func ClusterBlocks(runs []placement.Run) []int {
 	return kinds
 }
 
-// meanCost returns the cost of a kind's blocks: the mean of what a stage sums up, and the maximum of
+// meanCost returns the cost of a kind's blocks: the mean of the additive costs, and the maximum of
 // the buffers that its blocks share.
 func meanCost(runs []placement.Run, kinds []int, kind int) (c placement.Cost) {
 	n := placement.Bytes(0)

@@ -53,7 +53,7 @@ type Placed struct {
 
 	Model, DType, Stored string
 	Numerics             string // empty: as the plan states it
-	Caveat               string // what a deployment needs to get this plan; usually empty
+	Caveat               string // a deployment's preconditions for this plan; usually empty
 	Notes                []string
 	Variants             []report.Variant
 

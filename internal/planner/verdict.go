@@ -80,11 +80,11 @@ type Change struct {
 	Comparison *workflow.Comparison `json:"comparison,omitempty"`
 }
 
-// Verdict says whether several machines help with a request. Its speed-ups compare with the baseline.
+// Verdict reports whether several machines help with a request. Its speed-ups compare with the baseline.
 type Verdict struct {
 	Outcome Outcome `json:"outcome"`
 	Text    string  `json:"text"`
-	Caveat  string  `json:"caveat,omitempty"` // what a deployment needs to get this plan
+	Caveat  string  `json:"caveat,omitempty"` // a deployment's preconditions for this plan
 	Request Request `json:"request"`
 	Kind    Kind    `json:"kind,omitempty"` // of the best plan
 	Times

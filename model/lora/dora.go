@@ -11,11 +11,11 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// epsilon is added to lengths before they divide, as ComfyUI does: that of
-// float32 (comfy/weight_adapter/base.py, weight_decompose).
+// epsilon is float32's machine epsilon. It is added to norms before dividing by them, as in
+// ComfyUI (comfy/weight_adapter/base.py, weight_decompose).
 const epsilon = 1.0 / (1 << 23)
 
-// lengths keeps the lengths of columns, which take a pass over a whole weight.
+// lengths caches column norms, because computing them takes a pass over a whole weight.
 type lengths struct {
 	mu    sync.Mutex
 	known map[lengthOf]func() ([]float32, error)
@@ -27,10 +27,9 @@ type lengthOf struct {
 	first  int64
 }
 
-// decomposed brings rows at to at+n of a weight, which are in v as they are
-// before it, to what DoRA makes of them: V = W + difference, every row or column
-// of it times its magnitude over its length; that of a row is W's. before are
-// the changes that made v.
+// decomposed applies DoRA in place to v, which holds rows at to at+n of a weight W. It computes
+// V = W + difference, then multiplies each row or column by its magnitude divided by its norm.
+// A row's norm is taken from W. before lists the changes that produced v.
 func (o *Overlay) decomposed(v []float32, name string, before []change, use int, p *Product, at, n, width int64) error {
 	diff, err := o.difference(use, p, at, n)
 	if err != nil {
@@ -68,7 +67,7 @@ func (o *Overlay) decomposed(v []float32, name string, before []change, use int,
 	return nil
 }
 
-// columns are the magnitudes of columns over their lengths in W + difference.
+// columns returns each column's magnitude divided by its norm in W + difference.
 func (o *Overlay) columns(name string, before []change, use int, p *Product, width int64) ([]float32, error) {
 	key := lengthOf{name, use, p.First}
 	o.lengths.mu.Lock()
@@ -81,8 +80,8 @@ func (o *Overlay) columns(name string, before []change, use int, p *Product, wid
 	return known()
 }
 
-// measure sums the squares of stretches of fixed size, and these in order, so
-// that the processors have no part in the result.
+// measure sums squares within ranges of a fixed size, then adds the ranges in order. The result
+// therefore does not depend on the number of processors.
 func (o *Overlay) measure(name string, before []change, use int, p *Product, width int64) ([]float32, error) {
 	per := max(1, stretchValues/p.K)
 	sums := make([][]float64, (p.Rows+per-1)/per)

@@ -5,8 +5,8 @@ package numeric
 
 import "math"
 
-// FMA32 is a*b+c rounded once to float32, nearest even: what VFMADD and FMLA
-// do, denormals, infinities and signed zeros included.
+// FMA32 returns a*b+c rounded once to float32, nearest even. It matches VFMADD and FMLA,
+// denormals, infinities and signed zeros included.
 //
 // The product of two float32 is exact in float64. The float64 sum loses bits;
 // that shows in the float32 only where the sum looks like a tie, or where the

@@ -17,7 +17,7 @@ type packing struct {
 	relative bool  // a scale for a few columns makes int8 codes of levels
 }
 
-// int8 is a weight of int8 codes with a scale for each row, or of what becomes
+// int8 reads a weight of int8 codes with a scale for each row, or of a packing that decodes to
 // such codes.
 func (r *reader) int8(w *Weight, l *layer, d description, p packing) (*Refusal, error) {
 	stored := w.Shape

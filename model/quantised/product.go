@@ -10,7 +10,7 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Product is what a file demands of the matrix product of a layer. Model records store its values.
+// Product is a file's requirement for a layer's matrix product. Model records store its values.
 type Product string
 
 // The products.

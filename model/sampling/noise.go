@@ -9,7 +9,7 @@ import (
 	"github.com/distorch/distorch/model/numeric"
 )
 
-// Noise draws what torch.randn draws on the CPU in float32 after
+// Noise draws the same numbers as torch.randn on the CPU in float32 after
 // torch.manual_seed(seed), within 5e-7 of the largest value.
 type Noise struct {
 	bits   *twister
@@ -20,7 +20,7 @@ type Noise struct {
 // NewNoise seeds a generator. Like torch's, it uses the low 32 bits alone.
 func NewNoise(seed uint64) *Noise { return &Noise{bits: newTwister(uint32(seed))} }
 
-// Randn is n values of unit normal noise for a seed: a latent [B,C,H,W] takes
+// Randn returns n values of unit normal noise for a seed: a latent [B,C,H,W] takes
 // B*C*H*W of them, row-major.
 func Randn(seed uint64, n int) []float32 {
 	out := make([]float32, n)
@@ -34,7 +34,7 @@ const block = 16
 // Fill draws len(dst) values. As in torch, 16 values and more are drawn by
 // another rule than fewer (ATen/native/cpu/DistributionTemplates.h): uniform
 // numbers for all, then Box-Muller within blocks of 16; a last partial block
-// draws its 16 numbers anew.
+// draws its 16 numbers again.
 func (g *Noise) Fill(dst []float32) {
 	if len(dst) < block {
 		for i := range dst {

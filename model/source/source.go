@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package source provides what the checkpoint readers share: random access to a file's bytes, and a quick
+// Package source holds the checkpoint readers' shared code: random access to a file's bytes, and a quick
 // content hash that identifies a file of tensors.
 //
 // The file format packages import it. It must not import any of them.

@@ -25,8 +25,8 @@
 // # Priors
 //
 //   - seconds per GB of a link with a known name (pcie4x16, PCIe 3.0 x8, nvlink, usb4, thunderbolt4, oculink):
-//     Log-normal around the time of a plain copy at the catalogue's rate, divided by 0.8, which is what programs
-//     reach that wait for each copy. The standard deviation is 30 %, or 60 % for NVLink, which differs by GPU.
+//     Log-normal around the time of a plain copy at the catalogue's rate, divided by 0.8. Programs that wait for
+//     each copy reach this fraction. The standard deviation is 30 %, or 60 % for NVLink, which differs by GPU.
 //   - seconds per GB of any other link: non-negative
 //   - error of a row: The same fraction of the time for all rows of a table: 1.5 %, log-normal from 0.1 % to 10 %.
 //     The rows at offload 0 measure one device, so three or more different values estimate it.

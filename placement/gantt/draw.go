@@ -191,7 +191,7 @@ func (c *chart) span(s Span) {
 		style.Fill, style.Opacity = svg.Colour(s.MicroBatch), s.Kind.opacity()
 		style.Tooltip = c.forward(s.MicroBatch) + ", " + style.Tooltip
 	}
-	const thin = 1.2 // pixels; what is shorter is drawn so wide
+	const thin = 1.2 // minimum width of a span, in pixels
 	c.d.Rect(x, c.y[s.Row], math.Max(w-0.6, thin), h, style)
 	text := s.Label
 	if s.Kind == SpanCompute && text != "" {

@@ -284,7 +284,7 @@ func (e *editor) dtype(key string, w word) error {
 	return e.table(w, t)
 }
 
-// table makes the model anew.
+// table rebuilds the model's block table.
 func (e *editor) table(w word, t Tables) error {
 	if e.opt.Table == nil {
 		return e.bad(w, "", "cannot change this, because the model's shapes are not known here")

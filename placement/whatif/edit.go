@@ -23,8 +23,8 @@
 //	KEY    = "dtype" | "stored" | "workload" | "objective" | "max-nodes" | "max-pipelines" | "max-degree" | "reserve" | "fit" | "numerics" | "split" | "kv"
 //	       | "precision"
 //
-// RATE, SIZE and SECONDS are written as in a cluster file. "dtype" of eight bits or less is what weights are stored in, as
-// nothing computes in it.
+// RATE, SIZE and SECONDS are written as in a cluster file. A "dtype" of eight bits or less sets the storage format of
+// the weights, because nothing computes in it.
 package whatif
 
 import (

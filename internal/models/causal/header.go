@@ -3,7 +3,7 @@
 
 // Package causal defines how a forward of a causal model names the cached state that it reads.
 //
-// A causal model makes a video chunk by chunk, and its blocks read what they computed for earlier
+// A causal model makes a video chunk by chunk, and its blocks read their own results for earlier
 // chunks. These caches stay on the agents. A forward is still repeatable, because its Header names the
 // content of the cache, and a stage that has other content refuses it with ErrMissingState.
 //

@@ -23,7 +23,7 @@ func (w work) cost() graph.Cost {
 	return graph.Cost{LinearFLOPs: bounded(w.linear), AttentionFLOPs: bounded(w.attention), MovedBytes: bounded(w.moved)}
 }
 
-// work estimates one operation. Operations that are no products cost what they read and write.
+// work estimates one operation. Operations other than products cost their memory traffic.
 func (g *Graph) work(n int) work {
 	o := &g.ops[n]
 	c := &g.calls[o.call]

@@ -9,7 +9,7 @@
 // placed and loaded by its table. Table.Bind cuts a graph into one piece for each block, so that
 // graphs can change between steps while the plan stays.
 //
-// The package relies on what each call states about its results, aliases and writes. The PyTorch
+// The package relies on each call's statements about its results, aliases and writes. The PyTorch
 // worker verifies these statements before it computes. Only the cost estimate knows operations by name.
 //
 // The coordinator and the agent import it. It is pure and imports only packages of model.

@@ -228,7 +228,7 @@ func (t *Table) Stored() map[string]tensor.DType {
 	return out
 }
 
-// Products returns what the files demand of their quantised layers, by name.
+// Products returns the files' requirements for their quantised layers, by name.
 func (t *Table) Products() map[string]quantised.Product {
 	out := map[string]quantised.Product{}
 	for name, i := range t.byName {

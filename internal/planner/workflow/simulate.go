@@ -116,8 +116,8 @@ func (s *simulation) next(clients []client) (first *client) {
 	return first
 }
 
-// load makes a part the most recently used one, and evicts from the least recently used parts what does not fit beside
-// it. It returns the loading time, or false if it would have to evict a running part.
+// load makes a part the most recently used one, and evicts from the least recently used parts until it
+// fits. It returns the loading time, or false if it would have to evict a running part.
 func (s *simulation) load(part int, clients []client) (seconds float64, ok bool) {
 	kept := []int{part}
 	for _, c := range clients {
