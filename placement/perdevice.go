@@ -9,8 +9,7 @@ import "slices"
 // one node can also form a sequence-parallel group or run separate pipelines. To find those plans, the search
 // runs again with each device as a node of its own that has a share of the machine's resources.
 
-// mostCards limits the number of per-device nodes. mostQueued is the limit for the throughput objective, which
-// searches each node separately.
+// mostCards bounds how many places that may make, and mostQueued of pipelines for a queue: there, every one is searched.
 const mostCards, mostQueued = 1024, 128
 
 // perDevice returns the problem with every device as a node of its own, or false if that cannot help. barred
@@ -22,7 +21,7 @@ func (p Problem) perDevice(nodes []Node, barred []Reason) (Problem, bool) {
 		return p, false
 	}
 	out, taken, places := p, false, map[NodeID][]NodeID{}
-	out.Nodes, out.Constraints.Exclude = nil, nil // excluded nodes are marked as rejected instead
+	out.Nodes, out.Constraints.Exclude = nil, nil // who is excluded is rejected
 	for i, n := range nodes {
 		n.Rejected = barred[i]
 		if barred[i].Kind == ReasonMemory {
@@ -52,7 +51,7 @@ func (p Problem) perDevice(nodes []Node, barred []Reason) (Problem, bool) {
 		}
 	}
 	for _, g := range p.Groups {
-		if g.Kind == GroupIsland { // an island uses whole nodes
+		if g.Kind == GroupIsland { // whose nodes work as a whole
 			continue
 		}
 		var all []NodeID
@@ -154,7 +153,7 @@ func (p *Plan) usesDevicesInParallel() bool {
 	return len(p.Pipelines) > 1 || slices.ContainsFunc(p.Stages, func(s Stage) bool { return len(s.Members) > 0 })
 }
 
-// machines returns the number of distinct nodes of a stage's members.
+// machines are the nodes of a stage's members, each once.
 func (s *Stage) machines() int {
 	var all []NodeID
 	for _, m := range s.Members {
