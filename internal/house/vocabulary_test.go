@@ -79,7 +79,12 @@ func TestVocabulary(t *testing.T) {
 var plainFolders = []string{
 	"agent/device", "agent/diagnose", "agent/examine", "agent/serve",
 	"coordinator/comfy/internal/filestore", "coordinator/comfy/pool", "coordinator/numerics",
-	"model/arch/qwenimage21", "model/footprint", "placement/allocation", "placement/report",
+	"model/arch/flux", "model/arch/flux2", "model/arch/hunyuan", "model/arch/mochi", "model/arch/nextdit",
+	"model/arch/qwenimage", "model/arch/qwenimage21", "model/arch/sd35", "model/arch/wan",
+	"model/checkpoint", "model/demo", "model/footprint", "model/graph/columns", "model/graph/refexec",
+	"model/graph/wire", "model/internal", "model/naming", "model/numeric", "model/safetensors",
+	"model/sampling", "model/source", "model/tensor",
+	"placement/allocation", "placement/byhand", "placement/catalogue", "placement/report", "placement/whatif",
 	"transport", "verify/tokens.go",
 }
 
@@ -96,7 +101,8 @@ func TestPlainFolders(t *testing.T) {
 		}
 		set, f := parse(t, name)
 		for _, c := range f.Comments {
-			if found := append(retiredIn(c.Text()), vagueComment.FindAllString(c.Text(), -1)...); len(found) > 0 {
+			text := strings.ReplaceAll(c.Text(), "what-if", "") // a documented name
+			if found := append(retiredIn(text), vagueComment.FindAllString(text, -1)...); len(found) > 0 {
 				t.Errorf("%s:%d: the comment has %q; name the thing with its standard term", name, set.Position(c.Pos()).Line, found)
 			}
 		}
