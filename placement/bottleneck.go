@@ -51,7 +51,7 @@ func (q *search) cheapest(limit, bound float64) (solution, bool) {
 }
 
 const (
-	proof  = 1e-10 // relative; what is closer counts as equal
+	proof  = 1e-10 // relative tolerance within which values count as equal
 	strict = 1 - 1e-12
 )
 
@@ -210,7 +210,7 @@ func (q *search) mayFit(limit float64) bool {
 	return false
 }
 
-// capacity is what fits within the present limit.
+// capacity returns the numbers of blocks that fit within the current limit.
 func (c *class) capacity() capacity {
 	var out capacity
 	for r := range out.most {

@@ -12,7 +12,7 @@ import (
 )
 
 // Unshared explains why no sequence-parallel or tensor-parallel group forms although the problem's split asks
-// for one, and what would change that. It applies to problems that fit when split by layers.
+// for one, and suggests remedies. It applies to problems that fit when split by layers.
 func Unshared(p Problem) string {
 	why, advice := unshared(p)
 	return strings.Join(append([]string{why}, advice...), "; ")
@@ -107,7 +107,8 @@ func (f *searchSpace) gatheredKVBytes() (most Bytes) {
 	return most
 }
 
-// ranksDiffer reports whether node i has devices that could share weights, with other bits than one of them gives.
+// ranksDiffer reports whether node i has devices that could form a tensor-parallel group whose output differs from
+// one device's.
 func (f *searchSpace) ranksDiffer(i int) bool {
 	n := &f.nodes[i]
 	unsure := slices.DeleteFunc(n.computing(f.model), func(d *Device) bool {
