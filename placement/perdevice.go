@@ -54,7 +54,7 @@ func (f *searchSpace) perDevice(p Problem) (Problem, bool) {
 		}
 	}
 	for _, g := range p.Groups {
-		if g.Kind == GroupIsland { // whose nodes work as a whole
+		if g.Kind == GroupIsland { // an island uses whole nodes
 			continue
 		}
 		var all []NodeID
@@ -193,7 +193,7 @@ func (p *Plan) usesDevicesInParallel() bool {
 	return len(p.Pipelines) > 1 || slices.ContainsFunc(p.Stages, func(s Stage) bool { return len(s.Members) > 0 })
 }
 
-// machines are the nodes of a stage's members, each once.
+// machines returns the number of distinct nodes of a stage's members.
 func (s *Stage) machines() int {
 	var all []NodeID
 	for _, m := range s.Members {

@@ -11,15 +11,15 @@ import (
 	"strings"
 )
 
-// Options say how much [Place] reports beyond the plan itself.
+// Options select the optional results of [Place].
 type Options struct {
-	SkipLosses bool // leave Plan.IfLost empty: it costs one search per used node
+	SkipLosses bool // leave Plan.IfLost empty, which saves one search per used node
 }
 
-// Place finds the plan with the least step for the problem's objective.
+// Place returns the plan that minimises the problem's objective.
 //
-// Errors: *[ModelError], *[NodeError], *[ConstraintError], *[PinError], *[UnknownNodeError], [ErrNoNodes],
-// *[TooLargeError], *[InfeasibleError] when no cut fits, and [Budget.Err].
+// Its errors are *[ModelError], *[NodeError], *[ConstraintError], *[PinError], *[UnknownNodeError], [ErrNoNodes],
+// *[TooLargeError], *[InfeasibleError] if no partition fits, and [Budget.Err].
 func Place(p Problem, opt Options) (*Plan, error) {
 	if err := cmp.Or(p.Budget.Err(), p.validate()); err != nil {
 		return nil, err
@@ -41,10 +41,10 @@ func Place(p Problem, opt Options) (*Plan, error) {
 type solver struct {
 	problem   Problem
 	nodes     []Node
-	space     *searchSpace         // of the model: micro-batches of one
-	batches   map[int]*searchSpace // by micro-batch
+	space     *searchSpace         // for micro-batches of one
+	batches   map[int]*searchSpace // by micro-batch size
 	limited   bool                 // the limit on nodes changed the plan
-	perDevice *solver              // with nodes taken apart into their devices; nil: there are none such
+	perDevice *solver              // the problem with each device as a node, or nil if that cannot help
 }
 
 func newSolver(p Problem) *solver {
@@ -104,7 +104,7 @@ type candidate struct {
 	bound float64
 }
 
-// better prefers less time, then fewer stages.
+// better reports whether c takes less time than o, or the same time with fewer stages.
 func (c *candidate) better(o *candidate) bool {
 	if o == nil || c == nil {
 		return c != nil
@@ -179,7 +179,7 @@ func (f *searchSpace) withinClass(numerics string) *searchSpace {
 	return &g
 }
 
-// classes are the numerics classes that engines of the usable nodes have, sorted.
+// classes returns the sorted numerics classes of the usable nodes' engines.
 func (s *solver) classes() []string {
 	var out []string
 	for _, i := range s.space.usableNodes() {
@@ -205,7 +205,7 @@ func (s *solver) classes() []string {
 	return slices.Compact(out)
 }
 
-// overall is the best of one pipeline and, where they are allowed and can help, several.
+// overall returns the best plan with one pipeline or, if they are allowed and can help, with several.
 func (s *solver) overall() (*candidate, error) {
 	if s.prefersMultiPipeline() {
 		return s.multiPipelineFirst()
@@ -245,7 +245,7 @@ func (s *solver) multiPipelineFirst() (*candidate, error) {
 	beat := 0.0
 	if many != nil {
 		if beat = many.worth.seconds; s.problem.Objective.kind() == ObjectiveThroughput && slices.Min(s.space.minBlockSeconds()) >= beat {
-			many.bound = min(bound, beat) // no stage of one pipeline is done so soon
+			many.bound = min(bound, beat) // no stage of a single pipeline is that fast
 			return many, nil
 		}
 	}
@@ -264,7 +264,7 @@ func (s *solver) multiPipelineFirst() (*candidate, error) {
 	return best, nil
 }
 
-// modes are the ways in which one pipeline may serve the objective.
+// modes returns the single-pipeline objectives to try. A batch has one for each micro-batch size.
 func (s *solver) modes() []mode {
 	switch o := s.problem.Objective; o.kind() {
 	case ObjectivePair:
@@ -363,7 +363,7 @@ func (f *searchSpace) mustPrice(list []stagePart) *priced {
 	return p
 }
 
-// certify compares a price with a lower bound; a difference in the last bits is rounding.
+// certify compares a step time with a lower bound. A relative difference of up to 1e-9 counts as rounding.
 func certify(step, bound float64) Certificate {
 	if step-bound <= 1e-9*step {
 		return Certificate{Optimal: true, LowerBound: math.Min(step, bound)}
@@ -371,7 +371,7 @@ func certify(step, bound float64) Certificate {
 	return Certificate{LowerBound: bound, Gap: (step - bound) / step}
 }
 
-// complete fills in what is told beside the plan.
+// complete adds the notes, the digest, the one-node baseline and the unused nodes to a plan.
 func (s *solver) complete(plan *Plan) {
 	plan.Notes = append(plan.Notes, s.problem.strayExcludes(s.nodes)...)
 	if slices.ContainsFunc(plan.Stages, func(s Stage) bool { return len(s.Island) > len(s.Seats) }) {
@@ -395,7 +395,7 @@ func (s *solver) bestOnOneNode() Single {
 			s.improveOnOneNode(m, c, &best)
 		}
 	}
-	if p := s.problem; !best.Fits && p.Constraints.requiresTensorParallel() { // one host has nobody to share weights with
+	if p := s.problem; !best.Fits && p.Constraints.requiresTensorParallel() { // a single device cannot form a group
 		layered(&p)
 		return newWhole(p).bestOnOneNode()
 	}
@@ -406,7 +406,7 @@ func (s *solver) bestOnOneNode() Single {
 // empty.
 func (s *solver) improveOnOneNode(m mode, numerics string, best *Single) {
 	f := s.batches[max(m.micro, 1)].withinClass(numerics)
-	if best.Fits && !m.busiest && f.minTotalSeconds() >= best.StepSeconds { // the floor is one of sums
+	if best.Fits && !m.busiest && f.minTotalSeconds() >= best.StepSeconds { // the bound applies to the total time, not the bottleneck
 		return
 	}
 	shape := shapeOf(f.model)
@@ -425,7 +425,7 @@ func (s *solver) improveOnOneNode(m mode, numerics string, best *Single) {
 	}
 }
 
-// unused gives every node outside the plan its reason, in id order.
+// unused returns the nodes outside the plan with their reasons, sorted by id.
 func (s *solver) unused(plan *Plan) []Unused {
 	used := plan.nodes()
 	var out []Unused
@@ -464,7 +464,7 @@ func (s *solver) hasClass(i int, plan *Plan) bool {
 	return false
 }
 
-// nodes are the ids of all nodes that compute in the plan, in order, each once.
+// nodes returns the ids of all nodes that compute in the plan, in order and without duplicates.
 func (p *Plan) nodes() []NodeID {
 	var out []NodeID
 	for _, s := range p.Stages {
@@ -491,14 +491,14 @@ func (s *Stage) nodes() []NodeID {
 	return []NodeID{s.Node}
 }
 
-// losses answers for each used node what its death would do, in pipeline order.
+// losses returns the effect of losing each used node, in pipeline order.
 func (s *solver) losses(plan *Plan) ([]Loss, error) {
 	var out []Loss
 	known := map[string]Loss{}
 	for _, id := range plan.nodes() {
 		at := indexOf(s.nodes, id)
 		key := s.space.equivalenceKey(at)
-		if l, ok := known[key]; ok && !plan.Forced { // what is lost with one is lost with its like
+		if l, ok := known[key]; ok && !plan.Forced { // equivalent nodes have the same effect
 			l.Node, l.Name = id, s.nodes[at].Label()
 			out = append(out, l)
 			continue
@@ -539,7 +539,7 @@ func (f *searchSpace) equivalenceKey(i int) string {
 	return fmt.Sprint(f.keys[i], n.Link, n.HasClient, n.Lend, n.Load, n.Member, n.Cards, n.ShardRAM, rack, racked, island, fabric)
 }
 
-// heldBy is "blocks 0-3 are" of a node's stages.
+// heldBy names the blocks of a node's stages, as in "blocks 0-3 are".
 func (p *Plan) heldBy(id NodeID) string {
 	var spans []string
 	for _, s := range p.Stages {

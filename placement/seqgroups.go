@@ -14,7 +14,7 @@ import (
 // than the fastest group, so the search ends if that group holds the whole model. Otherwise it runs once for
 // each selection of groups that may still be better.
 
-// The sizes of groups, and of how many kinds of nodes every composition is one.
+// A group has leastTeam to maxGroupSize members. With up to fewKinds kinds of nodes, every composition is tried.
 const (
 	leastTeam    = 2
 	maxGroupSize = 4
@@ -23,8 +23,8 @@ const (
 
 // groupCandidates holds the sequence-parallel groups that a search space can form.
 type groupCandidates struct {
-	kinds      [][]int     // usable nodes that may be members, those that are alike in one list; the fastest first
-	groups     []*seqGroup // one of each composition, the fastest first
+	kinds      [][]int     // possible members, with one list per kind of equivalent nodes, fastest first
+	groups     []*seqGroup // one per composition, fastest first
 	exhaustive bool        // no composition was left out
 }
 
@@ -41,7 +41,7 @@ func (f *searchSpace) memberKinds() [][]int {
 		if c := f.quotas[i]; c != nil {
 			key += fmt.Sprint(" ", int64(c[0].bytes))
 		}
-		if len(f.pairs)+len(f.racks) > 0 { // it matters which of them it is
+		if len(f.pairs)+len(f.racks) > 0 { // links differ, so no two nodes are equivalent
 			key = fmt.Sprint(i)
 		}
 		at, ok := index[key]
@@ -156,7 +156,7 @@ func (f *searchSpace) leaderSuffices(t *seqGroup) bool {
 	})
 }
 
-// nodes are the first of these kinds that are not taken; nil where there are not so many.
+// nodes returns the first node that is not taken for each kind in of, or nil if there are too few.
 func (c *groupCandidates) nodes(of []int, taken []int) []int {
 	var out []int
 	for _, k := range of {
@@ -198,7 +198,7 @@ func (f *searchSpace) seqParallelPipeline(m mode) ([]stagePart, float64, error) 
 	if !forced {
 		b.take(f.bestSingleNode(m))
 	}
-	split := low.multiHost(m, low.blocks) // plans over several hosts
+	split := low.multiHost(m, low.blocks) // lower bound on plans with several hosts
 	if b.value <= split*(1+proof) || split >= m.ceiling() {
 		return b.list, min(b.value, split), nil
 	}
@@ -232,7 +232,7 @@ type incumbent struct {
 	mode   mode
 	list   []stagePart
 	value  float64
-	charge func([]stagePart) []stagePart // what becomes of a pipeline before it is compared; may be nil
+	charge func([]stagePart) []stagePart // transforms a pipeline before it is compared; may be nil
 }
 
 func (b *incumbent) take(list []stagePart) {
