@@ -259,7 +259,7 @@ func testInfeasible(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if r, err := report.Parse(dry.Report); err != nil || dry.Protocol != protocol.Version || len(r.Rivals) == 0 || r.Queue == nil || r.Numerics != dry.Plan.Numerics {
+	if r, err := report.Parse(dry.Report); err != nil || dry.Protocol != protocol.Version || len(r.Baselines) == 0 || r.Queue == nil || r.Numerics != dry.Plan.Numerics {
 		t.Errorf("reasons %s, %v", dry.Report, err)
 	}
 	dry, err = co.Plan(op, &pb.PlanRequest{Spec: spec("flux", "flux1-dev", func(s *pb.DeploymentSpec) { s.Name = "" })})

@@ -80,7 +80,7 @@ func (c *modelCatalog) checkFile(ctx context.Context, kind, name, since string) 
 	}
 	warning := modelfiles.Difference(name, index.Copies(m.ID))
 	hasNames := slices.ContainsFunc(index.Originals.ByModel[m.ID], func(h *pb.HolderRecord) bool { return len(h.GetNames()) > 0 })
-	if len(exact) == 0 && checkpoint.Named(name) && hasNames && index.IsInFolder(m.ID, kinds...) {
+	if len(exact) == 0 && checkpoint.IsCheckpointName(name) && hasNames && index.IsInFolder(m.ID, kinds...) {
 		warning = cmp.Or(warning, fmt.Sprintf("no file has exactly the name %s, so %s is used; choose the file in the loader again", name, slices.Min(m.Paths)))
 	}
 	now := index.Originals.Version(withPair(st, m.ID)...)

@@ -95,7 +95,7 @@ func (c *modelCatalog) scanAndRead(ctx context.Context, name string) (*store.Sta
 		return nil, nil, toStatus(err)
 	}
 	scanned := cmp.Or(c.reader.latest(), &store.State{})
-	req := &pb.LookRequest{Names: []string{name}, NamedOnly: checkpoint.Named(name)}
+	req := &pb.LookRequest{Names: []string{name}, NamedOnly: checkpoint.IsCheckpointName(name)}
 	unused, failed := c.nodeFiles.scanNodes(ctx, scanned, scanned.Nodes, req)
 	st, err := c.reader.read(ctx)
 	isSame := func(a, b store.Entry[*pb.NodeRecord]) bool { return a.Value.GetAddress() == b.Value.GetAddress() }

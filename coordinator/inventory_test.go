@@ -37,7 +37,7 @@ func TestInventory(t *testing.T) {
 	want := placement.Node{
 		ID: "n-a", Name: "a", Load: 1e9, Lend: 7e9, HasModel: true, Member: true, Link: placement.Link{BytesPerSecond: 1.25e8, Latency: 1e-4, Source: placement.SourceMeasured},
 		Devices: []placement.Device{{
-			ID: "cpu", Kind: placement.KindCPU, Allocatable: 7e9, Memory: 2e10, Expansion: 5e9, Class: "native/1", Source: placement.SourceMeasured,
+			ID: "cpu", Kind: placement.KindCPU, Allocatable: 7e9, Memory: 2e10, DequantiseRate: 5e9, Class: "native/1", Source: placement.SourceMeasured,
 			Rates: []placement.Rate{
 				{DType: "bf16", Linear: 2e11, Attention: 1e11, Tokens: 256}, {DType: "bf16", Linear: 4e11, Attention: 2e11, Tokens: 1024},
 				{DType: "f32", Linear: 1e11, Attention: 5e10, Tokens: 1024},
@@ -83,7 +83,7 @@ func TestInventory(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	want.Cards = true // A cluster file's key member sets both.
+	want.AllowsPerDevice = true // A cluster file's key member sets both.
 	if diff := cmp.Diff(want, back.Nodes[0]); diff != "" {
 		t.Error(diff)
 	}

@@ -77,7 +77,7 @@ func (pr *proposer) resolveStream(ctx context.Context, req *pb.StartStreamReques
 		return r, err
 	}
 	complete := func(spec *pb.DeploymentSpec, words map[string]int64) (*pb.DeploymentSpec, error) {
-		spec.Objective, spec.Workload = placement.Objective{}.Word(), &pb.Workload{Dims: words, InFlight: 1}
+		spec.Objective, spec.Workload = placement.Objective{}.Format(), &pb.Workload{Dims: words, InFlight: 1}
 		spec, _, err := pr.propose(st, spec)
 		return spec, err
 	}

@@ -66,15 +66,15 @@ type interval struct {
 func (g interval) bound(weight float64) float64 { return g.s + weight*g.low }
 
 // branchAndBound minimises s + weight*x exactly, by best-first branch and bound over the bottleneck x. An
-// interval is bounded by the relaxation at its upper end, then by a search there, and is then split. least is a
+// interval is bounded by the relaxation at its upper end, then by a search there, and is then split. minimum is a
 // lower bound of x over all pipelines. It finds nothing if no pipeline is below the ceiling.
-func (q *search) branchAndBound(weight, least, ceiling float64) (solution, bool) {
+func (q *search) branchAndBound(weight, minimum, ceiling float64) (solution, bool) {
 	best, ok := q.cheapest(math.Inf(1), ceiling)
 	if !ok || weight == 0 {
 		return best, ok
 	}
 	below := best.value(weight) < ceiling
-	work := []interval{{min(least, best.x) * strict, best.x, best.s, true}}
+	work := []interval{{min(minimum, best.x) * strict, best.x, best.s, true}}
 	for len(work) > 0 {
 		at := 0
 		for i, g := range work {
@@ -119,8 +119,8 @@ func (q *search) branchAndBound(weight, least, ceiling float64) (solution, bool)
 
 // minimiseBottleneck minimises x exactly, and then s. It is a binary search over all possible values of x,
 // first with a feasibility test and then with full searches.
-func (q *search) minimiseBottleneck(least float64) (solution, bool) {
-	values := q.thresholds(least)
+func (q *search) minimiseBottleneck(minimum float64) (solution, bool) {
+	values := q.thresholds(minimum)
 	low, _ := slices.BinarySearchFunc(values, true, func(x float64, _ bool) int {
 		if q.mayFit(x) {
 			return 1
@@ -154,16 +154,16 @@ func (q *search) minimiseBottleneck(least float64) (solution, bool) {
 	return best, ok
 }
 
-// thresholds returns the times of all stages and links from least upwards, sorted.
-func (q *search) thresholds(least float64) []float64 {
+// thresholds returns the times of all stages and links from minimum upwards, sorted.
+func (q *search) thresholds(minimum float64) []float64 {
 	var out []float64
 	for _, c := range q.classes {
-		if c.hop >= least*strict {
+		if c.hop >= minimum*strict {
 			out = append(out, c.hop)
 		}
 		for r := range c.table.parts.list {
 			for _, o := range c.table.parts.list[r] {
-				if o.x >= least*strict {
+				if o.x >= minimum*strict {
 					out = append(out, o.x)
 				}
 			}
@@ -183,7 +183,7 @@ func (q *search) mayFit(limit float64) bool {
 	}
 	f := newFeasibility(q.shape, 0)
 	if q.layers > 1 {
-		f = newFeasibility(q.shape, q.most)
+		f = newFeasibility(q.shape, q.maximum)
 	}
 	for _, u := range q.units {
 		before := f
@@ -213,8 +213,8 @@ func (q *search) mayFit(limit float64) bool {
 // capacity returns the numbers of blocks that fit within the current limit.
 func (c *class) capacity() capacity {
 	var out capacity
-	for r := range out.most {
-		out.most[r] = c.top[r]
+	for r := range out.maximum {
+		out.maximum[r] = c.top[r]
 	}
 	return out
 }

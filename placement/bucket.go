@@ -98,7 +98,7 @@ func (f *searchSpace) rounded(better bool) *searchSpace {
 			d := &n.Devices[k]
 			d.Allocatable, d.Reserve = max(0, bytes(d.available(p.Constraints))), 0
 			d.PageableToDevice = rate(d.PageableToDevice)
-			d.Expansion, d.Memory, d.HostToDevice, d.Peer = rate(d.Expansion), rate(d.Memory), rate(d.HostToDevice), rate(d.Peer)
+			d.DequantiseRate, d.Memory, d.HostToDevice, d.Peer = rate(d.DequantiseRate), rate(d.Memory), rate(d.HostToDevice), rate(d.Peer)
 			if r, ok := d.rate(f.model.ComputeDType, f.model.Tokens); ok {
 				d.Rates = []Rate{{DType: f.model.ComputeDType, Linear: rate(r.Linear), Attention: rate(r.Attention)}}
 			}

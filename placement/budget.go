@@ -33,8 +33,8 @@ func (b *Budget) Err() error {
 	return b.err
 }
 
-// Cuts returns how many searches have ended early or were left out because the budget was spent.
-func (b *Budget) Cuts() int {
+// Truncations returns how many searches have ended early or were left out because the budget was spent.
+func (b *Budget) Truncations() int {
 	if b == nil {
 		return 0
 	}

@@ -8,20 +8,20 @@ import (
 	"strings"
 )
 
-// Shared reports whether a numerics class differs from that of one device because several devices divide the
+// IsParallelClass reports whether a numerics class differs from that of one device because several devices divide the
 // work.
-func Shared(class string) bool {
-	return SharedRows(class) || SharedColumns(class) || NarrowKV(class) || IsShardClass(class)
+func IsParallelClass(class string) bool {
+	return IsSeqParallelClass(class) || IsTensorParallelClass(class) || IsInt8KVClass(class) || IsShardClass(class)
 }
 
 // shardSuffix marks the class of a sharded group whose engine does not guarantee batch invariance.
 const shardSuffix = "/shards"
 
-// ShardClass returns the numerics class of a sharded group, given its [SharedClass]. A shard may lack the memory to test
+// ShardClass returns the numerics class of a sharded group, given its [SeqParallelClass]. A shard may lack the memory to test
 // a product for all tokens, for which a GPU may choose another kernel. Only the native engine therefore keeps the class
 // of one device.
 func ShardClass(shared string, members int) string {
-	if shared == "" || SharedRows(shared) || strings.HasPrefix(shared, exact) {
+	if shared == "" || IsSeqParallelClass(shared) || strings.HasPrefix(shared, exact) {
 		return shared
 	}
 	return fmt.Sprintf("%s%s%d", shared, shardSuffix, members)
@@ -73,7 +73,7 @@ func (p *Plan) Numerics() string {
 	case 0:
 		return ""
 	case 1:
-		if Shared(classes[0]) {
+		if IsParallelClass(classes[0]) {
 			return "stable for this plan (" + classes[0] + ")"
 		}
 		return "equals one device (" + classes[0] + ")"

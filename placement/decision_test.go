@@ -54,7 +54,7 @@ func TestDecisions(t *testing.T) {
 }
 
 func refusal(err error) string {
-	return fmt.Sprintf("%T (waits=%v)\n%s", err, Infeasible(err), err)
+	return fmt.Sprintf("%T (waits=%v)\n%s", err, IsInfeasible(err), err)
 }
 
 func parseProblem(t *testing.T, d *datadriven.TestData) Problem {
@@ -119,7 +119,7 @@ func parseModel(t *testing.T, name string, kv map[string]string) Model {
 	cost := func(w float64) Cost {
 		c := Cost{Weights: Bytes(w), Linear: w * tokens, Attention: w * tokens / 10, Scratch: scratch}
 		if expand > 0 {
-			c.Expansion, c.Staging = c.Weights, Bytes(w*expand)
+			c.DequantiseBytes, c.Staging = c.Weights, Bytes(w*expand)
 		}
 		return c
 	}
@@ -139,7 +139,7 @@ func parseModel(t *testing.T, name string, kv map[string]string) Model {
 
 func parseNode(t *testing.T, id string, kv map[string]string) Node {
 	n := Node{ID: NodeID(id), HasModel: true, Link: Link{BytesPerSecond: 118e6, Latency: 1e-4}}
-	d := Device{ID: "cpu", Kind: KindCPU, Allocatable: 16e9, Expansion: 2e9, Memory: 2e10}
+	d := Device{ID: "cpu", Kind: KindCPU, Allocatable: 16e9, DequantiseRate: 2e9, Memory: 2e10}
 	rate, dtype := 1e12, DType("bf16")
 	for k, v := range kv {
 		switch k {
@@ -158,7 +158,7 @@ func parseNode(t *testing.T, id string, kv map[string]string) Node {
 		case "load":
 			n.Load = number(t, v)
 		case "expansion":
-			d.Expansion = number(t, v)
+			d.DequantiseRate = number(t, v)
 		case "bandwidth":
 			d.Memory = number(t, v)
 		case "name":
@@ -212,7 +212,7 @@ func TestBadFigures(t *testing.T) {
 		"-Inf link":        {func(p *Problem) { p.Nodes[2].Link.BytesPerSecond = math.Inf(-1) }, is[*NodeError], `-Inf`},
 		"nan latency":      {func(p *Problem) { p.Nodes[0].Link.Latency = math.NaN() }, is[*NodeError], `link latency is NaN`},
 		"no bandwidth":     {func(p *Problem) { p.Nodes[0].Devices[0].Memory = 0 }, is[*NodeError], `memory bytes/s is 0`},
-		"no expansion":     {func(p *Problem) { p.Model.Head.Expansion, p.Nodes[0].Devices[0].Expansion = 1, 0 }, is[*NodeError], `expansion bytes/s is 0`},
+		"no expansion":     {func(p *Problem) { p.Model.Head.DequantiseBytes, p.Nodes[0].Devices[0].DequantiseRate = 1, 0 }, is[*NodeError], `expansion bytes/s is 0`},
 		"tiny rate":        {func(p *Problem) { p.Nodes[0].Devices[0].Memory = 1e-300 }, is[*NodeError], `1e-300`},
 		"bad load rate":    {func(p *Problem) { p.Nodes[0].Load = -3 }, is[*NodeError], `load bytes/s is -3`},
 		"negative memory":  {func(p *Problem) { p.Nodes[0].Devices[0].Allocatable = -1 }, is[*NodeError], `allocatable`},

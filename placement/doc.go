@@ -54,8 +54,8 @@
 // ceil(a/b) rounds up to whole bytes. Capitalised names are fields of this package's types. A stage holds x blocks
 // of run 1 and y blocks of run 2.
 //
-// The head, the tail and a block of each run have these costs: Weights (as stored), Staging, Expansion, Linear,
-// Attention, Elementwise, Scratch, Collective, Query, KeyValue and Spare. Expansion means dequantisation.
+// The head, the tail and a block of each run have these costs: Weights (as stored), Staging, DequantiseBytes, Linear,
+// Attention, Elementwise, Scratch, Collective, Query, KeyValue and MinorWeights.
 //
 // A stage boundary after a block of run r carries Run.Boundary + Vec bytes. The endpoint sends Input to the first
 // stage and receives Output from the last.
@@ -68,13 +68,13 @@
 //
 //	read      = Staging if it is over 0, else Weights
 //	compute   = max(Linear/rate.Linear, read/Memory) + Attention/rate.Attention + Elementwise/Memory
-//	expansion = Expansion/device.Expansion           (0 where nothing is expanded)
+//	expansion = DequantiseBytes/DequantiseRate       (0 where nothing is expanded)
 //
-// A device with InCodes multiplies quantised weights as they are stored. It reads and stages Weights, and expands
+// A device with MultipliesQuantised multiplies quantised weights as they are stored. It reads and stages Weights, and expands
 // nothing. A stage's compute and expansion times are the sums over its parts.
 //
 // A device's rates depend on its kernels. rate.Linear is the harmonic mean over the layers, weighted by FLOPs, and
-// device.Expansion is that over the stored formats, weighted by elements. With fused norms, Memory is their rate
+// DequantiseRate is that over the stored formats, weighted by elements. With fused norms, Memory is their rate
 // divided by 1.5.
 //
 // A part of a recorded graph takes max(compute, Issue) on a GPU, and compute + Issue on a CPU. A step takes at
@@ -282,9 +282,9 @@
 //
 // # Text weights
 //
-// Lesser is the fraction of tokens that belongs to streams other than the image, such as the text. If the leader's
+// MinorTokenFraction is the fraction of tokens that belongs to streams other than the image, such as the text. If the leader's
 // share is at least that large, it takes all of these tokens. The other members then omit the weights that only
-// those tokens use, so their blocks have Weights - Spare. Times do not change.
+// those tokens use, so their blocks have Weights - MinorWeights. Times do not change.
 //
 // # K and V in 8 bits
 //

@@ -34,7 +34,7 @@ type source struct {
 	rate         float64
 	pageable     Bytes // the last bytes of the capacity, which are copied at pageableRate
 	pageableRate float64
-	room         Bytes      // limit when rounding to whole blocks, if above capacity: all that a lender offers
+	space        Bytes      // limit when rounding to whole blocks, if above capacity: all that a lender offers
 	users        int        // for remote RAM: the number of members that read from the lender
 	outlet       sharedLink // the lender's outgoing link, if it is a member of the same group
 }
@@ -63,10 +63,10 @@ type engine struct {
 	peer      float64 // the device's Peer rate, for hops inside its node
 	spread    float64 // relative uncertainty of compute
 	published bool
-	manual    *manualAllocation // the user's allocation, or nil
-	seqGroup  *seqGroup         // its sequence-parallel group, or nil
-	shares    []float64         // each device's fraction of the weights; nil for identical devices
-	seats     []Seat            // each device's node, for an island that agents can run
+	manual    *manualAllocation  // the user's allocation, or nil
+	seqGroup  *seqGroup          // its sequence-parallel group, or nil
+	shares    []float64          // each device's fraction of the weights; nil for identical devices
+	seats     []DeviceAssignment // each device's node, for an island that agents can run
 }
 
 // ceilDiv returns n/g, rounded up to whole bytes.
@@ -82,15 +82,15 @@ func partSeconds(c Cost, d *Device, rate Rate) seconds {
 	} else {
 		s.compute += c.Issue
 	}
-	if c.Expansion > 0 && !d.InCodes {
-		s.expansion = float64(c.Expansion) / d.Expansion
+	if c.DequantiseBytes > 0 && !d.MultipliesQuantised {
+		s.expansion = float64(c.DequantiseBytes) / d.DequantiseRate
 	}
 	return s
 }
 
 // readSeconds returns the time in which a device's products read the weights of a part.
 func readSeconds(c Cost, d *Device) float64 {
-	if c.Staging > 0 && !d.InCodes {
+	if c.Staging > 0 && !d.MultipliesQuantised {
 		return float64(c.Staging) / d.Memory
 	}
 	return float64(c.Weights) / d.Memory
@@ -113,7 +113,7 @@ func newEngine(m Model, d *Device, g int, f fabric, available Bytes, c Constrain
 		strict: c.Fit == FitStrict, class: d.NumericsClass(m.ComputeDType, g), peer: d.Peer, spread: d.spread(), published: d.Source == SourcePublished,
 	}
 	whole := func(p Cost) share {
-		if d.InCodes { // its staging buffers hold the quantised bytes
+		if d.MultipliesQuantised { // its staging buffers hold the quantised bytes
 			p.Staging = min(p.Staging, p.Weights)
 		}
 		return share{p.Weights, p.Staging, p.Scratch, p.Cache, partSeconds(p, d, rate)}

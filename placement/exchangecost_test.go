@@ -32,8 +32,8 @@ func TestSlowerLinkLimitsBothMembers(t *testing.T) {
 	for rate := 1e7; rate < 1e10; rate *= 2 {
 		equal := placeOnPair(t, KindGPU, SplitTokens, 1, rate, rate).Stages[0]
 		unequal := placeOnPair(t, KindGPU, SplitTokens, 1, 1e11, rate).Stages[0]
-		if math.Abs(unequal.Compute/equal.Compute-1) > 1e-6 || unequal.Wire.Node != "other" {
-			t.Errorf("%g bytes/s: %g s with one such link, %g s with two; limited by %q", rate, unequal.Compute, equal.Compute, unequal.Wire.Node)
+		if math.Abs(unequal.Compute/equal.Compute-1) > 1e-6 || unequal.ExchangeLink.Node != "other" {
+			t.Errorf("%g bytes/s: %g s with one such link, %g s with two; limited by %q", rate, unequal.Compute, equal.Compute, unequal.ExchangeLink.Node)
 		}
 	}
 }

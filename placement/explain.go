@@ -151,11 +151,11 @@ func (p *Plan) StageRows() (header []string, rows [][]string) {
 		}
 		span := s.Span()
 		if len(s.Members) > 0 {
-			span += ", " + s.Members[0].Part()
+			span += ", " + s.Members[0].ShareText()
 		}
-		rows = append(rows, []string{name, s.Name, s.devices(), span, s.weights(), bytesize.Memory(s.Peak), bytesize.Memory(s.Available), Seconds(s.Compute), Seconds(s.Expansion + s.Stall), Seconds(s.Hop)})
+		rows = append(rows, []string{name, s.Name, s.devices(), span, s.weights(), bytesize.Memory(s.Peak), bytesize.Memory(s.Available), Seconds(s.Compute), Seconds(s.DequantiseSeconds + s.Stall), Seconds(s.Hop)})
 		for _, m := range s.Members[min(1, len(s.Members)):] {
-			rows = append(rows, []string{"", m.Name, m.Device, m.Part(), m.stage().weights(), bytesize.Memory(m.Peak), bytesize.Memory(m.Available), Seconds(m.Compute), Seconds(m.Expansion), ""})
+			rows = append(rows, []string{"", m.Name, m.Device, m.ShareText(), m.stage().weights(), bytesize.Memory(m.Peak), bytesize.Memory(m.Available), Seconds(m.Compute), Seconds(m.DequantiseSeconds), ""})
 		}
 	}
 	return header, rows
@@ -189,7 +189,7 @@ func (p *Plan) shapeOf(r Pipeline) string {
 	var b strings.Builder
 	fmt.Fprint(&b, Seconds(r.Forward), Seconds(r.Bottleneck), r.Share, PerStep(r.StepSeconds))
 	for _, s := range p.Stages[r.First : r.First+r.Stages] {
-		fmt.Fprint(&b, "|", s.devices(), s.Span(), s.weights(), s.Peak, s.Available, Seconds(s.Compute), Seconds(s.Expansion+s.Stall), Seconds(s.Hop))
+		fmt.Fprint(&b, "|", s.devices(), s.Span(), s.weights(), s.Peak, s.Available, Seconds(s.Compute), Seconds(s.DequantiseSeconds+s.Stall), Seconds(s.Hop))
 	}
 	return b.String()
 }
@@ -333,7 +333,7 @@ func (s Stage) Span() string {
 // CertificateText states how good the plan is: "optimal for the cost model", or its maximum distance from that.
 func (p *Plan) CertificateText() string {
 	switch {
-	case p.ByHand:
+	case p.ManuallyAllocated:
 		return "as allocated by hand"
 	case p.Forced:
 		return "forced by pins"
@@ -357,7 +357,7 @@ func (p *Plan) SingleText() string {
 		return fmt.Sprintf("none can hold the model (%s of weights)", p.Weights)
 	case p.oneHost(s.Node) && p.usesDevicesInParallel() && s.StepSeconds > p.StepSeconds*(1+1e-9):
 		return fmt.Sprintf("this plan; in one pipeline, without sharing tokens, %s, %.2f times as long", PerStep(s.StepSeconds), s.StepSeconds/p.StepSeconds)
-	case p.oneHost(s.Node) && s.StepSeconds >= p.StepSeconds*(1-1e-9) && p.Narrowed:
+	case p.oneHost(s.Node) && s.StepSeconds >= p.StepSeconds*(1-1e-9) && p.SplitsRestricted:
 		return "this plan; no allowed split is faster"
 	case p.oneHost(s.Node) && s.StepSeconds >= p.StepSeconds*(1-1e-9):
 		return "this plan; no split is faster"

@@ -21,10 +21,10 @@ func explained() *Plan {
 			{First: 1, Stages: 2, Forward: 4, Bottleneck: 2.1, Where: "stage on c", Share: 1, StepSeconds: 4},
 		},
 		Stages: []Stage{
-			{Node: "a", Name: "a", Devices: []string{"cuda:0", "cuda:1"}, Degree: 2, First: 0, Blocks: 40, Runs: []int{40}, Head: true, Tail: true, Class: "torch/x/4090", Peak: 15e9, Available: 22e9, Compute: 4, Expansion: 0.2, Hop: 0.05},
+			{Node: "a", Name: "a", Devices: []string{"cuda:0", "cuda:1"}, Degree: 2, First: 0, Blocks: 40, Runs: []int{40}, Head: true, Tail: true, Class: "torch/x/4090", Peak: 15e9, Available: 22e9, Compute: 4, DequantiseSeconds: 0.2, Hop: 0.05},
 			{Pipeline: 1, Node: "b", Name: "b", Device: "cuda:0", Devices: []string{"cuda:0"}, Degree: 1, First: 0, Blocks: 1, Runs: []int{1}, Head: true, Class: "torch/x/3090", Peak: 1e9, Available: 22e9, Compute: 0.1, Ring: 2,
 				Tiers: []Tier{{Kind: TierDevice, Where: "cuda:0", Bytes: 0}, {Kind: TierRAM, Where: "ram", Blocks: 1, Bytes: 7e8, Seconds: 0.03}}},
-			{Pipeline: 1, Node: "c", Name: "c", Device: "cpu", First: 1, Blocks: 39, Runs: []int{39}, Tail: true, Class: "torch/x/4090", Peak: 28e9, Available: 64e9, Compute: 2, Expansion: 0.1, Slots: 2},
+			{Pipeline: 1, Node: "c", Name: "c", Device: "cpu", First: 1, Blocks: 39, Runs: []int{39}, Tail: true, Class: "torch/x/4090", Peak: 28e9, Available: 64e9, Compute: 2, DequantiseSeconds: 0.1, Slots: 2},
 		},
 		Single: Single{Fits: true, Node: "a", Name: "a", StepSeconds: 8.5},
 		Unused: []Unused{{"d", "d", Reason{ReasonSlower, "no plan with it has a faster step"}}, {"e", "e", Reason{ReasonSlower, "no plan with it has a faster step"}}},
@@ -79,7 +79,7 @@ func TestNoDevicesShareWeights(t *testing.T) {
 			p.Model.Heads = 24
 			n := &p.Nodes[0]
 			d := Device{
-				ID: "cuda:0", Kind: KindGPU, Class: "GPU", Allocatable: memory, Memory: 900e9, Expansion: 600e9, HostToDevice: 20e9, Peer: 20e9,
+				ID: "cuda:0", Kind: KindGPU, Class: "GPU", Allocatable: memory, Memory: 900e9, DequantiseRate: 600e9, HostToDevice: 20e9, Peer: 20e9,
 				Rates: []Rate{{DType: "bf16", Linear: 100e12, Attention: 60e12}},
 			}
 			other := d

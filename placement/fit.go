@@ -11,19 +11,19 @@ import (
 
 // capacity has the numbers of blocks that fit on one host. For a role and x blocks of run 1, it has the largest
 // number of blocks of run 2, or -1.
-type capacity struct{ most [roles][]int }
+type capacity struct{ maximum [roles][]int }
 
 // capacity returns the numbers of blocks that fit, without a limit on time.
 func (t *table) capacity(s shape) capacity {
 	var c capacity
 	for r := range role(roles) {
-		c.most[r] = make([]int, s.n1+1)
-		for x := range c.most[r] {
+		c.maximum[r] = make([]int, s.n1+1)
+		for x := range c.maximum[r] {
 			y := s.n2
 			for y >= 0 && len(t.parts.at(r, x*s.width()+y)) == 0 {
 				y--
 			}
-			c.most[r][x] = y
+			c.maximum[r][x] = y
 		}
 	}
 	return c
@@ -102,17 +102,17 @@ func (f *feasibility) extend(k, flags, x, y int, c capacity) {
 		// If run 2 has a single block, the last stage holds it.
 		if n2 == 1 && (r&last == 0 || (n1 == 0 && !alone)) {
 			for dx := 1; x+dx <= n1 && r&last == 0; dx++ {
-				if c.most[r][dx] >= 0 {
+				if c.maximum[r][dx] >= 0 {
 					put(r, 0, x+dx, y)
 				}
 			}
 			continue
 		}
-		if got := c.most[r][0]; got > 0 && (r&first == 0 || n1 == 0) && (!alone || got == n2) {
+		if got := c.maximum[r][0]; got > 0 && (r&first == 0 || n1 == 0) && (!alone || got == n2) {
 			put(r, 0, x, y+got)
 		}
 		for dx := 1; x+dx <= n1; dx++ {
-			got := c.most[r][dx]
+			got := c.maximum[r][dx]
 			if got < 0 {
 				continue
 			}
@@ -283,14 +283,14 @@ func (f *searchSpace) capacities(nodes []int) []capacity {
 }
 
 // maxDeviceMemory returns the memory of the node's largest device, or false if it has no usable device.
-func (f *searchSpace) maxDeviceMemory(i int) (most Bytes, ok bool) {
-	most = math.MinInt64
+func (f *searchSpace) maxDeviceMemory(i int) (maximum Bytes, ok bool) {
+	maximum = math.MinInt64
 	for _, d := range f.nodes[i].computing(f.model) {
 		if f.gainsFromMemory(d) {
-			most, ok = max(most, d.available(f.problem.Constraints)), true
+			maximum, ok = max(maximum, d.available(f.problem.Constraints)), true
 		}
 	}
-	return most, ok
+	return maximum, ok
 }
 
 // withExtraMemory returns the capacity of node i with more memory on its largest device.

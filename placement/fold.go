@@ -18,31 +18,31 @@ const maxRuns = 1024
 
 // fold maps the runs of a model with three or more runs onto the two regions of the search.
 type fold struct {
-	dearest bool
-	runs    []Run
-	kinds   []Cost       // the distinct blocks
-	of      []int        // the kind of every block
-	width   int          // cells per row
-	stages  [roles][]mix // by cell: the distinct mixes that a stage may consist of
+	isUpperBound bool
+	runs         []Run
+	kinds        []Cost       // the distinct blocks
+	of           []int        // the kind of every block
+	width        int          // cells per row
+	stages       [roles][]mix // by cell: the distinct mixes that a stage may consist of
 }
 
 // mix lists numbers of blocks of each kind.
 type mix [][]int
 
-// folded returns the model with at most two runs. Merged blocks take the highest costs if dearest is set, and
+// folded returns the model with at most two runs. Merged blocks take the highest costs if isUpperBound is set, and
 // otherwise the lowest.
-func (m Model) folded(dearest bool) Model {
+func (m Model) folded(isUpperBound bool) Model {
 	if len(m.Runs) <= 2 {
 		return m
 	}
 	out := m
-	f := &fold{dearest: dearest, runs: m.Runs}
+	f := &fold{isUpperBound: isUpperBound, runs: m.Runs}
 	f.classifyBlocks()
 	out.fold = f
 	if at := m.regionBorder(); at > 0 {
-		out.Runs = []Run{foldRuns(m.Runs[:at], dearest), foldRuns(m.Runs[at:], dearest)}
+		out.Runs = []Run{foldRuns(m.Runs[:at], isUpperBound), foldRuns(m.Runs[at:], isUpperBound)}
 	} else {
-		out.Runs = []Run{foldRuns(m.Runs, dearest)}
+		out.Runs = []Run{foldRuns(m.Runs, isUpperBound)}
 	}
 	f.listMixes(shapeOf(out))
 	return out
@@ -62,15 +62,15 @@ func (f *fold) classifyBlocks() {
 		of = append(of, k)
 	}
 	for len(f.kinds) > maxKinds {
-		a, b, least := 0, 1, math.Inf(1)
+		a, b, minimum := 0, 1, math.Inf(1)
 		for i := range f.kinds {
 			for j := range i {
-				if d := blockDistance(f.kinds[j], f.kinds[i]); d < least {
-					a, b, least = j, i, d
+				if d := blockDistance(f.kinds[j], f.kinds[i]); d < minimum {
+					a, b, minimum = j, i, d
 				}
 			}
 		}
-		f.kinds[a] = f.kinds[a].joined(f.kinds[b], f.dearest)
+		f.kinds[a] = f.kinds[a].joined(f.kinds[b], f.isUpperBound)
 		f.kinds = slices.Delete(f.kinds, b, b+1)
 		for r, k := range of {
 			if k == b {
@@ -164,40 +164,40 @@ func (m Model) regionBorder() int {
 	work := func(c Cost) float64 { return c.Linear + c.Attention }
 	weights := func(c Cost) float64 { return float64(c.Weights) }
 	waste := func(runs []Run, of func(Cost) float64) float64 {
-		most, sum := 0.0, 0.0
+		maximum, sum := 0.0, 0.0
 		for _, r := range runs {
-			most = max(most, of(r.Block))
+			maximum = max(maximum, of(r.Block))
 		}
 		for _, r := range runs {
-			sum += float64(r.Count) * (most - of(r.Block))
+			sum += float64(r.Count) * (maximum - of(r.Block))
 		}
 		return sum
 	}
-	best, least, light := 1, math.Inf(1), math.Inf(1)
+	best, minimum, light := 1, math.Inf(1), math.Inf(1)
 	for at := 1; at < len(m.Runs); at++ {
 		w := waste(m.Runs[:at], work) + waste(m.Runs[at:], work)
 		l := waste(m.Runs[:at], weights) + waste(m.Runs[at:], weights)
-		if w < least || (w == least && l < light) {
-			best, least, light = at, w, l
+		if w < minimum || (w == minimum && l < light) {
+			best, minimum, light = at, w, l
 		}
 	}
-	if all := waste(m.Runs, work); all == 0 || least > all/2 {
+	if all := waste(m.Runs, work); all == 0 || minimum > all/2 {
 		return 0
 	}
 	return best
 }
 
-func foldRuns(runs []Run, dearest bool) Run {
+func foldRuns(runs []Run, isUpperBound bool) Run {
 	out := runs[0]
 	names := []string{runs[0].Name}
 	bytes := func(a, b Bytes) Bytes {
-		if dearest {
+		if isUpperBound {
 			return max(a, b)
 		}
 		return min(a, b)
 	}
 	flops := func(a, b float64) float64 {
-		if dearest {
+		if isUpperBound {
 			return max(a, b)
 		}
 		return min(a, b)
@@ -214,11 +214,11 @@ func foldRuns(runs []Run, dearest bool) Run {
 		out.Count += r.Count
 		out.Boundary = bytes(out.Boundary, r.Boundary)
 		a, b := &out.Block, r.Block
-		kept := bytes(a.Weights-a.Spare, b.Weights-b.Spare)
-		a.Weights, a.Staging, a.Expansion = bytes(a.Weights, b.Weights), bytes(a.Staging, b.Staging), bytes(a.Expansion, b.Expansion)
+		kept := bytes(a.Weights-a.MinorWeights, b.Weights-b.MinorWeights)
+		a.Weights, a.Staging, a.DequantiseBytes = bytes(a.Weights, b.Weights), bytes(a.Staging, b.Staging), bytes(a.DequantiseBytes, b.DequantiseBytes)
 		a.Linear, a.Attention, a.Issue = flops(a.Linear, b.Linear), flops(a.Attention, b.Attention), flops(a.Issue, b.Issue)
 		a.Elementwise, a.Scratch, a.Collective = bytes(a.Elementwise, b.Elementwise), bytes(a.Scratch, b.Scratch), bytes(a.Collective, b.Collective)
-		a.Spare, a.Repeated = a.Weights-kept, bytes(a.Repeated, b.Repeated)
+		a.MinorWeights, a.Repeated = a.Weights-kept, bytes(a.Repeated, b.Repeated)
 		a.Cache = bytes(a.Cache, b.Cache)
 		a.Query, a.KeyValue = bytes(a.Query, b.Query), bytes(a.KeyValue, b.KeyValue)
 		a.Coded.Codes, a.Coded.Linear = bytes(a.Coded.Codes, b.Coded.Codes), flops(a.Coded.Linear, b.Coded.Linear)
@@ -227,20 +227,20 @@ func foldRuns(runs []Run, dearest bool) Run {
 	}
 	// A product reads Staging, or Weights if nothing is staged. Keep that amount an upper or lower bound too.
 	switch c := &out.Block; {
-	case dearest && c.Staging > 0:
+	case isUpperBound && c.Staging > 0:
 		c.Staging = max(c.Staging, touched)
-	case !dearest && c.Staging == 0:
+	case !isUpperBound && c.Staging == 0:
 		c.Weights = min(c.Weights, touched)
-		c.Spare = min(c.Spare, c.Weights)
+		c.MinorWeights = min(c.MinorWeights, c.Weights)
 	}
 	out.Name = strings.Join(names, "+")
 	return out
 }
 
-// joined returns the maximum of two costs in every field if dearest is set, and otherwise the minimum.
-func (c Cost) joined(o Cost, dearest bool) Cost {
+// joined returns the maximum of two costs in every field if isUpperBound is set, and otherwise the minimum.
+func (c Cost) joined(o Cost, isUpperBound bool) Cost {
 	a := Run{Count: 1, Block: c}
-	return foldRuns([]Run{a, {Count: 1, Block: o}}, dearest).Block
+	return foldRuns([]Run{a, {Count: 1, Block: o}}, isUpperBound).Block
 }
 
 // spread returns the number of blocks of each real run among count blocks, starting at block at.
@@ -281,10 +281,10 @@ func (e *engine) priceFolded(all mix, r role) (stageCost, bool) {
 	found := false
 	for _, count := range all {
 		c, ok := e.priceMix(count, r)
-		if !ok && e.fold.dearest {
+		if !ok && e.fold.isUpperBound {
 			return c, false
 		}
-		if ok && (!found || (c.total() > best.total()) == e.fold.dearest) {
+		if ok && (!found || (c.total() > best.total()) == e.fold.isUpperBound) {
 			best, found = c, true
 		}
 	}
@@ -395,11 +395,11 @@ func (e *engine) minStreamedMix(over Bytes, ring int, count []int) []int {
 			return
 		}
 		try(i+1, freed, slot)
-		w, least := e.kinds[i].weights, Bytes(1)
+		w, minimum := e.kinds[i].weights, Bytes(1)
 		if w > 0 { // With fewer, even all blocks of the later kinds would not suffice.
-			least = max(least, (over+Bytes(ring)*max(slot, w)-freed-later[i])/w)
+			minimum = max(minimum, (over+Bytes(ring)*max(slot, w)-freed-later[i])/w)
 		}
-		for n := least; n <= Bytes(count[i]) && freed+n*w < best; n++ {
+		for n := minimum; n <= Bytes(count[i]) && freed+n*w < best; n++ {
 			k[i] = int(n)
 			try(i+1, freed+n*w, max(slot, w))
 		}

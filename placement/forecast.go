@@ -17,8 +17,8 @@ type priced struct {
 	s, x       float64
 	where      string
 	low, high  float64 // range of s
-	least      Parts   // lower ends of the parts' ranges
-	most       Parts   // upper ends
+	minimum    Parts   // lower ends of the parts' ranges
+	maximum    Parts   // upper ends
 	spread     float64 // largest uncertainty of its devices
 	load       float64
 	known      bool // all load rates are known
@@ -116,8 +116,8 @@ func (f *searchSpace) price(list []stagePart) (*priced, *Stage) {
 		t := p.Total()
 		out.low += t / (1 + spread)
 		out.high += t * (1 + spread)
-		out.least = out.least.plus(p.scaled(1 / (1 + spread)))
-		out.most = out.most.plus(p.scaled(1 + spread))
+		out.minimum = out.minimum.plus(p.scaled(1 / (1 + spread)))
+		out.maximum = out.maximum.plus(p.scaled(1 + spread))
 	}
 	at := 0
 	for i, p := range list {
@@ -160,7 +160,7 @@ func (f *searchSpace) price(list []stagePart) (*priced, *Stage) {
 			out.known = false
 		}
 		out.parts.Compute += s.Compute
-		out.parts.Streaming += s.Expansion + s.Stall
+		out.parts.Streaming += s.DequantiseSeconds + s.Stall
 		out.parts.Hops += s.Hop
 		if !slices.Contains(out.classes, s.Class) {
 			out.classes = append(out.classes, s.Class)
@@ -196,10 +196,10 @@ func (f *searchSpace) stage(p stagePart, cost stageCost, at int, r role) Stage {
 		Node: n.machine(), Name: f.label(e), Device: e.devices[0], Devices: e.devices, Degree: e.degree, First: at, Blocks: p.x + p.y,
 		Runs: f.model.spread(at, p.x+p.y), Head: r&first != 0, Tail: r&last != 0, Slots: cost.slots, Ring: cost.ring,
 		Tiers: e.tiers(cost, p.x, p.y), Class: e.class, Weights: cost.weights, Peak: cost.peak, Available: e.available,
-		Compute: cost.compute, Expansion: cost.expansion, Stream: cost.stream, Stall: cost.stall,
-		Spread: e.spread, Published: e.published, Shares: e.shares, Seats: e.seats,
+		Compute: cost.compute, DequantiseSeconds: cost.expansion, Stream: cost.stream, Stall: cost.stall,
+		Spread: e.spread, Published: e.published, Shares: e.shares, Assignments: e.seats,
 	}
-	s.Rest, s.Whole = e.offloadRanges(cost, at, p.x, p.y)
+	s.Offloaded, s.FitsWholeBlocks = e.offloadRanges(cost, at, p.x, p.y)
 	if e.seqGroup != nil {
 		e.seqGroup.describe(f, &s, p, r)
 	} else {
@@ -266,22 +266,22 @@ func (f *searchSpace) compose(pipes []*priced, v objectiveValue) *Plan {
 
 // bandsOf gives each part of the plan's time the relative range that this part has over all pipelines.
 func bandsOf(plan *Plan, pipes []*priced) PartBands {
-	var all, least, most Parts
+	var all, minimum, maximum Parts
 	var x, low, high, spread float64
 	for _, p := range pipes {
-		all, least, most = all.plus(p.parts), least.plus(p.least), most.plus(p.most)
+		all, minimum, maximum = all.plus(p.parts), minimum.plus(p.minimum), maximum.plus(p.maximum)
 		x, low, high, spread = x+p.x, low+p.xLow, high+p.xHi, max(spread, p.spread)
 	}
-	of := func(t, all, least, most float64) Band {
+	of := func(t, all, minimum, maximum float64) Band {
 		if all == 0 {
 			return Band{t, t}
 		}
-		return Band{t * least / all, t * most / all}
+		return Band{t * minimum / all, t * maximum / all}
 	}
 	return PartBands{
-		Compute:   of(plan.Parts.Compute, all.Compute, least.Compute, most.Compute),
-		Streaming: of(plan.Parts.Streaming, all.Streaming, least.Streaming, most.Streaming),
-		Hops:      of(plan.Parts.Hops, all.Hops, least.Hops, most.Hops),
+		Compute:   of(plan.Parts.Compute, all.Compute, minimum.Compute, maximum.Compute),
+		Streaming: of(plan.Parts.Streaming, all.Streaming, minimum.Streaming, maximum.Streaming),
+		Hops:      of(plan.Parts.Hops, all.Hops, minimum.Hops, maximum.Hops),
 		Waiting:   of(plan.Parts.Waiting, x, low, high),
 		Load:      Band{plan.LoadSeconds / (1 + spread), plan.LoadSeconds * (1 + spread)},
 	}

@@ -51,7 +51,7 @@ func (b *reader) size() Bytes {
 
 func (b *reader) cost() Cost {
 	return Cost{
-		Weights: b.size(), Staging: b.size() * Bytes(b.next(2)), Expansion: b.size() * Bytes(b.next(2)), Linear: b.option() * 10,
+		Weights: b.size(), Staging: b.size() * Bytes(b.next(2)), DequantiseBytes: b.size() * Bytes(b.next(2)), Linear: b.option() * 10,
 		Attention: b.option(), Elementwise: b.size(), Scratch: b.size(), Collective: b.size(),
 	}
 }
@@ -94,7 +94,7 @@ func decodeProblem(data []byte) Problem {
 		for k := range 1 + b.next(3) {
 			d := Device{
 				ID: fmt.Sprint(k), Kind: []DeviceKind{KindGPU, KindGPU, KindCPU}[b.next(3)], Class: []string{"x", "y"}[b.next(2)],
-				Allocatable: b.size() * 8, Reserve: b.size() * Bytes(b.next(2)), Expansion: b.rate(), Memory: b.rate(), Overlap: b.next(2) > 0,
+				Allocatable: b.size() * 8, Reserve: b.size() * Bytes(b.next(2)), DequantiseRate: b.rate(), Memory: b.rate(), Overlap: b.next(2) > 0,
 				HostToDevice: b.option(), Peer: b.option(),
 			}
 			for j := range b.next(3) + 1 {
@@ -137,7 +137,7 @@ func checkPlace(t *testing.T, p Problem) {
 		if !typed(err) {
 			t.Fatalf("%T: %v", err, err)
 		}
-		if Infeasible(err) && !math.IsInf(bruteForceMany(p).value, 1) {
+		if IsInfeasible(err) && !math.IsInf(bruteForceMany(p).value, 1) {
 			t.Fatalf("%v; the oracle found %+v\n%s", err, bruteForceMany(p), describeProblem(p))
 		}
 		return
@@ -189,7 +189,7 @@ func TestPlaceRefusesBrokenRates(t *testing.T) {
 					Groups: []Group{{"rack", GroupRack, []NodeID{"a"}, 10, 1}},
 				}
 				set(&p, v)
-				if plan, err := Place(p, Options{}); err == nil || !typed(err) || Infeasible(err) {
+				if plan, err := Place(p, Options{}); err == nil || !typed(err) || IsInfeasible(err) {
 					t.Errorf("plan %v, error %v", plan, err)
 				}
 			})

@@ -15,9 +15,9 @@ import (
 
 // rankSelections returns the selections that may beat the best plan so far. If there are more than can be
 // searched, they are sorted by their heuristic estimate.
-func (f *searchSpace) rankSelections(c groupCandidates, all []selection, most int, better func(selection) bool) []selection {
+func (f *searchSpace) rankSelections(c groupCandidates, all []selection, maximum int, better func(selection) bool) []selection {
 	out := slices.DeleteFunc(slices.Clone(all), func(s selection) bool { return !better(s) })
-	if len(out) <= most {
+	if len(out) <= maximum {
 		return out
 	}
 	singles := map[int][]float64{}
@@ -55,14 +55,14 @@ func (f *searchSpace) estimateStep(c groupCandidates, s selection, singles map[i
 	}
 	seconds, next := 0.0, make([]int, len(hosts))
 	for range f.model.Blocks() {
-		least, at := math.Inf(1), 0
+		minimum, at := math.Inf(1), 0
 		for i, h := range hosts {
-			if n := next[i]; n < len(h) && h[n] < least {
-				least, at = h[n], i
+			if n := next[i]; n < len(h) && h[n] < minimum {
+				minimum, at = h[n], i
 			}
 		}
 		next[at]++
-		if seconds += least; math.IsInf(seconds, 1) {
+		if seconds += minimum; math.IsInf(seconds, 1) {
 			break
 		}
 	}

@@ -75,7 +75,7 @@ func (f *searchSpace) lowerBoundOf(c groupCandidates, forced bool) *lowerBound {
 func (f *searchSpace) idealGroupSeconds(c groupCandidates) []float64 {
 	runs := f.model.realRuns()
 	out := slices.Repeat([]float64{math.Inf(1)}, len(runs))
-	for n := leastTeam; n <= maxGroupSize; n++ {
+	for n := minGroupSize; n <= maxGroupSize; n++ {
 		best := port{0, math.Inf(1)}
 		loads := slices.Repeat([]load{{math.Inf(1), math.Inf(1), math.Inf(1), 0}}, len(runs)) // here, compute excludes attention
 		ends := 1.0
@@ -116,11 +116,11 @@ func (f *searchSpace) identicalGroupSeconds(n int, l load, of traffic, p port, c
 		for i := range lines {
 			lines[i] = t.lines(nil, i, l, of, chunks)
 		}
-		most := 0.0
+		maximum := 0.0
 		for i, share := range balanceShares(lines) {
-			most = max(most, longest(lines[i], share))
+			maximum = max(maximum, longest(lines[i], share))
 		}
-		return most
+		return maximum
 	}
 	best := time(&seqGroup{exchange: ExchangeRows})
 	if f.model.Heads < n {
@@ -276,9 +276,9 @@ const maxSelections = 4000
 
 // selections lists the choices of groups, sorted by their lower bounds, and reports whether the list is complete.
 func (f *searchSpace) selections(c groupCandidates, l *lowerBound) (out []selection, whole bool) {
-	var choose func(from int, teams [][]int, taken []int, blocks []float64)
+	var choose func(from int, groups [][]int, taken []int, blocks []float64)
 	few := len(f.usableNodes()) <= fewKinds
-	choose = func(from int, teams [][]int, taken []int, blocks []float64) {
+	choose = func(from int, groups [][]int, taken []int, blocks []float64) {
 		for k := from; k < len(c.groups) && len(out) < maxSelections; k++ {
 			t := c.groups[k]
 			nodes := c.nodes(t.of, taken)
@@ -289,7 +289,7 @@ func (f *searchSpace) selections(c groupCandidates, l *lowerBound) (out []select
 			for r := range fastest {
 				fastest[r] = min(fastest[r], t.blocks[r])
 			}
-			with := append(slices.Clone(teams), t.of)
+			with := append(slices.Clone(groups), t.of)
 			out = append(out, selection{groups: with, blocks: fastest})
 			now := slices.Concat(taken, nodes)
 			if few {

@@ -22,7 +22,7 @@ type InfeasibleError struct {
 	Short     Bytes    // extra memory on ShortNode that would be enough
 	ShortNode string   // empty if no node can be used
 	Why       string   // set if the sum of the offers is not the cause
-	Barred    []Unused // nodes that cannot be used
+	Unusable  []Unused // nodes that cannot be used
 	Advice    []string // changes, each of which is enough by itself
 
 	// Working is the memory that a device needs beside the weights, and Largest the most that a device has free. Both
@@ -42,7 +42,7 @@ type Offer struct {
 const maxNamed = 8
 
 func (e *InfeasibleError) Error() string {
-	if len(e.Offers) == 0 && len(e.Barred) > 0 {
+	if len(e.Offers) == 0 && len(e.Unusable) > 0 {
 		return e.unusable()
 	}
 	var b strings.Builder
@@ -50,9 +50,9 @@ func (e *InfeasibleError) Error() string {
 	if e.Why != "" {
 		b.WriteString(", but " + e.Why)
 	}
-	for i, u := range e.Barred {
+	for i, u := range e.Unusable {
 		if i == maxNamed {
-			fmt.Fprintf(&b, "; %d more cannot be used", len(e.Barred)-i)
+			fmt.Fprintf(&b, "; %d more cannot be used", len(e.Unusable)-i)
 			break
 		}
 		fmt.Fprintf(&b, "; %s cannot be used (%s)", u.Name, u.Reason)
@@ -93,7 +93,7 @@ func (e *InfeasibleError) describeShortage() string {
 
 // unusable returns the message for the case that every node is excluded, so that sizes do not matter.
 func (e *InfeasibleError) unusable() string {
-	parts := (&Plan{Unused: e.Barred}).unusedLines()
+	parts := (&Plan{Unused: e.Unusable}).unusedLines()
 	if len(parts) > maxNamed {
 		parts = append(parts[:maxNamed], fmt.Sprintf("%d more reasons", len(parts)-maxNamed))
 	}
@@ -126,9 +126,9 @@ func (f *searchSpace) offer(i int) Bytes {
 	m, c, need := f.model, f.problem.Constraints, f.workingMemory()
 	var together, one Bytes
 	for _, d := range f.nodes[i].computing(m) {
-		room := max(0, d.available(c)-need)
-		tiers := room
-		if c.Fit != FitStrict && room > 0 {
+		space := max(0, d.available(c)-need)
+		tiers := space
+		if c.Fit != FitStrict && space > 0 {
 			for _, s := range f.singleDevice(i, d).sources {
 				if s.kind != TierDisk {
 					tiers += s.capacity
@@ -137,18 +137,18 @@ func (f *searchSpace) offer(i int) Bytes {
 		}
 		one = max(one, tiers)
 		if d.Peer > 0 {
-			together += room
+			together += space
 		}
 	}
 	return max(one, together)
 }
 
 // resident returns the memory for weights on the largest device of node i, without offload tiers.
-func (f *searchSpace) resident(i int) (most Bytes) {
+func (f *searchSpace) resident(i int) (maximum Bytes) {
 	for _, d := range f.nodes[i].computing(f.model) {
-		most = max(most, d.available(f.problem.Constraints)-f.workingMemory())
+		maximum = max(maximum, d.available(f.problem.Constraints)-f.workingMemory())
 	}
-	return most
+	return maximum
 }
 
 // candidateNodes returns the nodes that can hold blocks, or could with more memory.
@@ -162,9 +162,9 @@ func (f *searchSpace) candidateNodes() []int {
 	return out
 }
 
-// Refusal returns the error that Place would return if no partition of the problem fitted. It is for callers that
+// NewInfeasibleError returns the error that Place would return if no partition of the problem fitted. It is for callers that
 // find that a plan needs more memory than there is.
-func Refusal(p Problem) *InfeasibleError { return newSolver(p).space.infeasible() }
+func NewInfeasibleError(p Problem) *InfeasibleError { return newSolver(p).space.infeasible() }
 
 func (f *searchSpace) infeasible() *InfeasibleError {
 	p := f.problem
@@ -184,9 +184,9 @@ func (f *searchSpace) infeasible() *InfeasibleError {
 		e.Short, e.ShortNode = 0, ""
 	}
 	if limit := p.Constraints.MaxNodes; limit > 0 && f.fits(hosts, 0) {
-		least := f.minHosts(hosts, len(hosts), true)
-		e.Why = fmt.Sprintf("it takes %d nodes and max nodes is %d", least, limit)
-		e.Advice = append(e.Advice, fmt.Sprintf("allow %d nodes", least))
+		minimum := f.minHosts(hosts, len(hosts), true)
+		e.Why = fmt.Sprintf("it takes %d nodes and max nodes is %d", minimum, limit)
+		e.Advice = append(e.Advice, fmt.Sprintf("allow %d nodes", minimum))
 	} else if p.Constraints.Numerics == NumericsOne && f.fits(hosts, limit) {
 		e.Why = "no numerics class has room for all blocks"
 		e.Advice = append(e.Advice, "allow unlike classes (numerics any)")
@@ -210,13 +210,13 @@ func (e *InfeasibleError) isCausedBySize(working, largestDevice Bytes) bool {
 }
 
 // largestDevice returns the most memory that a compute device of these nodes has available.
-func (f *searchSpace) largestDevice(nodes []int) (most Bytes) {
+func (f *searchSpace) largestDevice(nodes []int) (maximum Bytes) {
 	for _, i := range nodes {
 		for _, d := range f.nodes[i].computing(f.model) {
-			most = max(most, d.available(f.problem.Constraints))
+			maximum = max(maximum, d.available(f.problem.Constraints))
 		}
 	}
-	return most
+	return maximum
 }
 
 func (f *searchSpace) largestBlock() Bytes {
@@ -239,7 +239,7 @@ func (f *searchSpace) fillOffers(nodes []int) *InfeasibleError {
 	slices.SortStableFunc(e.Offers, func(a, b Offer) int { return cmp.Compare(b.Bytes, a.Bytes) })
 	for i, r := range f.barred {
 		if r.Kind != "" && r.Kind != ReasonMemory {
-			e.Barred = append(e.Barred, Unused{f.nodes[i].ID, f.nodes[i].Label(), r})
+			e.Unusable = append(e.Unusable, Unused{f.nodes[i].ID, f.nodes[i].Label(), r})
 		}
 	}
 	var at int
@@ -270,7 +270,7 @@ func (f *searchSpace) advise(e *InfeasibleError, hosts []capacity) {
 	switch {
 	case len(e.Offers) > 0 && (e.Total == 0 || e.Working > e.Largest || p.Model.cacheBytes() > 0): // a donor holds weights, but no working memory
 		e.Advice = append(e.Advice, "add a device with more memory")
-	case len(e.Offers) > 0 || len(e.Barred) == 0:
+	case len(e.Offers) > 0 || len(e.Unusable) == 0:
 		e.Advice = append(e.Advice, "add a donor")
 	}
 	if p.Constraints.Fit == FitStrict && f.fitsWhen(func(p *Problem) { p.Constraints.Fit = FitFallback }) {
@@ -306,7 +306,7 @@ func (m Model) eightBit() (Model, bool) {
 	shrink := func(c Cost) Cost {
 		c.Staging = max(c.Staging, c.Weights)
 		c.Weights = (c.Weights + width - 1) / width
-		c.Expansion = c.Weights
+		c.DequantiseBytes = c.Weights
 		return c
 	}
 	m.Runs = slices.Clone(m.Runs)
@@ -317,14 +317,14 @@ func (m Model) eightBit() (Model, bool) {
 	return m, true
 }
 
-// MisfitError reports that a stage of a given partition does not fit on its node.
-type MisfitError struct {
+// StageTooLargeError reports that a stage of a given partition does not fit on its node.
+type StageTooLargeError struct {
 	Label  string
 	Stage  Stage  // its Peak is the need with at most one staging slot
 	Advice string // the alternative to freeing memory; empty selects "pin fewer blocks to it"
 }
 
-func (e *MisfitError) Error() string {
+func (e *StageTooLargeError) Error() string {
 	s := e.Stage
 	where := s.Name
 	if s.Device != "" && s.Device != "cpu" {

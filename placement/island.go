@@ -8,18 +8,18 @@ import (
 	"slices"
 )
 
-// Seat is a device assignment: one device's share of the weights of a multi-node tensor-parallel stage.
-type Seat struct {
+// DeviceAssignment is a device assignment: one device's share of the weights of a multi-node tensor-parallel stage.
+type DeviceAssignment struct {
 	Node   NodeID
 	Name   string // the node's label
 	Device string
 }
 
 // String returns NODE/DEVICE, as in the Devices of an island's stage.
-func (s Seat) String() string { return s.Name + "/" + s.Device }
+func (s DeviceAssignment) String() string { return s.Name + "/" + s.Device }
 
-// mostRanks limits the devices in a multi-node tensor-parallel group of agents, because each writes to all others.
-const mostRanks = 16
+// maxRanks limits the devices in a multi-node tensor-parallel group of agents, because each writes to all others.
+const maxRanks = 16
 
 // usesAgentRanks reports whether all these nodes run tensor parallelism as agents do, with shares by speed.
 func (f *searchSpace) usesAgentRanks(members []int) bool {
@@ -47,7 +47,7 @@ func (f *searchSpace) agentIslandConfigs(group Group, members []int) (out []node
 		speed := f.fastestFirst(fast)
 		roomy := slices.Clone(fast)
 		slices.SortStableFunc(roomy, func(a, b *Device) int { return cmp.Compare(b.available(c), a.available(c)) })
-		for _, g := range degrees(min(len(fast), mostRanks, f.maxDegree(), cmp.Or(f.model.Heads, mostRanks))) {
+		for _, g := range degrees(min(len(fast), maxRanks, f.maxDegree(), cmp.Or(f.model.Heads, maxRanks))) {
 			var before []string
 			for _, devices := range [][]*Device{fast[:g], roomy[:g]} {
 				e := f.islandRanks(group, devices, owner, speed)
@@ -71,7 +71,7 @@ func (f *searchSpace) islandRanks(group Group, devices []*Device, owner map[*Dev
 		if given[owner[d]]++; speed[d] > speed[fastest] {
 			fastest = d
 		}
-		if d.HostToDevice > 0 && !d.InRAM {
+		if d.HostToDevice > 0 && !d.UnifiedMemory {
 			copying = max(copying, 2/d.HostToDevice)
 		}
 	}
@@ -86,7 +86,7 @@ func (f *searchSpace) islandRanks(group Group, devices []*Device, owner map[*Dev
 		if !slices.Contains(e.nodes, i) {
 			e.nodes = append(e.nodes, i)
 		}
-		seat := Seat{f.nodes[i].ID, f.nodes[i].Label(), d.ID}
+		seat := DeviceAssignment{f.nodes[i].ID, f.nodes[i].Label(), d.ID}
 		e.seats, e.devices = append(e.seats, seat), append(e.devices, seat.String())
 		var ram []source
 		for _, s := range f.sharedTiers(i, d, given[i]) {

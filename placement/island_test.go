@@ -15,7 +15,7 @@ func TestIslandIsNoted(t *testing.T) {
 	p.Model.Heads = 24
 	for _, id := range p.Groups[0].Nodes {
 		p.Nodes = append(p.Nodes, Node{ID: id, Name: string(id), HasModel: true, Link: Link{BytesPerSecond: 20e9, Latency: 5e-6}, Devices: []Device{{
-			ID: "cuda:0", Kind: KindGPU, Model: "GPU", Class: "GPU", Allocatable: 30e9, Memory: 900e9, Expansion: 600e9, HostToDevice: 20e9, Peer: 20e9,
+			ID: "cuda:0", Kind: KindGPU, Model: "GPU", Class: "GPU", Allocatable: 30e9, Memory: 900e9, DequantiseRate: 600e9, HostToDevice: 20e9, Peer: 20e9,
 			Rates: []Rate{{DType: "bf16", Linear: 100e12, Attention: 60e12}},
 		}}})
 	}

@@ -16,9 +16,9 @@ const KVInt8 = "int8"
 // depend on the members' shares.
 const ClassKV8 = "+kv8"
 
-// NarrowKV reports whether a numerics class is that of a sequence-parallel group that exchanges K and V in
+// IsInt8KVClass reports whether a numerics class is that of a sequence-parallel group that exchanges K and V in
 // int8.
-func NarrowKV(class string) bool { return strings.Contains(class, ClassKV8) }
+func IsInt8KVClass(class string) bool { return strings.Contains(class, ClassKV8) }
 
 // The bytes/s at which a member quantises or dequantises K and V, measured on a PC. The second rate is for a GPU
 // member, for which four CPU threads do this.
@@ -48,7 +48,7 @@ func (f *searchSpace) minTraffic(of traffic) traffic {
 // them cross the network.
 func (t *seqGroup) chooseKVFormat(f *searchSpace) {
 	c := f.problem.Constraints
-	if c.KV == "" || t.exchange == ExchangeState || c.SameRows || c.Numerics == NumericsOne || !t.spansMachines {
+	if c.KV == "" || t.exchange == ExchangeState || c.BitIdentical || c.Numerics == NumericsOne || !t.spansMachines {
 		return
 	}
 	t.kvFraction = int8KVFraction(f.model.ComputeDType)
@@ -66,14 +66,14 @@ func (t *seqGroup) blockTraffic(of traffic) traffic {
 		seconds = of.kv / narrowing
 		of.work = seconds
 	}
-	of.rounding = seconds / leastGroups // one group of heads is quantised while another is in transit
+	of.rounding = seconds / minHeadGroups // one group of heads is quantised while another is in transit
 	of.kv *= t.kvFraction
 	return t.withHostCost(of)
 }
 
-// NotNarrow explains why a plan for which int8 K and V were requested does not use them. It returns "" if any
+// Int8KVNote explains why a plan for which int8 K and V were requested does not use them. It returns "" if any
 // stage does.
-func (p *Plan) NotNarrow() string {
+func (p *Plan) Int8KVNote() string {
 	const text = "K and V pass as they are, though kv int8 was asked for: "
 	machines := 0
 	for i := range p.Stages {

@@ -142,21 +142,21 @@ func (f *searchSpace) exactSearch(v linkModel, m mode) (solution, bool, error) {
 	return f.searchedWith(v, m, limit)
 }
 
-func (f *searchSpace) searchedWith(v linkModel, m mode, most int) (solution, bool, error) {
+func (f *searchSpace) searchedWith(v linkModel, m mode, maximum int) (solution, bool, error) {
 	if err := f.problem.Budget.Err(); err != nil {
 		return solution{}, false, err
 	}
-	q, err := newSearch(shapeOf(f.model), f.auto, f.units(v), most)
+	q, err := newSearch(shapeOf(f.model), f.auto, f.units(v), maximum)
 	if err != nil {
 		return solution{}, false, err
 	}
 	q.budget = f.problem.Budget
-	least := q.fractionalBound()
+	minimum := q.fractionalBound()
 	if m.busiest {
-		fd, ok := q.minimiseBottleneck(least)
+		fd, ok := q.minimiseBottleneck(minimum)
 		return fd, ok, nil
 	}
-	fd, ok := q.branchAndBound(m.weight, least, m.ceiling())
+	fd, ok := q.branchAndBound(m.weight, minimum, m.ceiling())
 	return fd, ok, nil
 }
 

@@ -28,15 +28,15 @@ type orderSearch struct {
 	sizes   []Bytes              // of the boundary after each block
 }
 
-// laneRounds bounds the work of one improvement.
-const laneRounds = 400
+// maxPartitions bounds the work of one improvement.
+const maxPartitions = 400
 
 // longOrder scales the work of partitioning a folded model. An order of n hosts costs n*n/longOrder extra rounds.
 const longOrder = 30
 
 func (f *searchSpace) newOrderSearch(m mode) *orderSearch {
 	l := &orderSearch{
-		f: f, mode: m, blocks: f.model.Blocks(), shape: shapeOf(f.model), rounds: laneRounds,
+		f: f, mode: m, blocks: f.model.Blocks(), shape: shapeOf(f.model), rounds: maxPartitions,
 		tables: make([]*table, len(f.nodes)+len(f.problem.Groups)), configs: map[int][]nodeConfig{},
 	}
 	for block := range l.blocks - 1 {
@@ -299,7 +299,7 @@ func (l *orderSearch) best(order []int) ([]stagePart, float64) {
 	var list []stagePart
 	value := math.Inf(1)
 	l.limit = math.Inf(1)
-	least := l.mode.weight * l.busy(order)
+	minimum := l.mode.weight * l.busy(order)
 	for range max(fewCuts, manyCuts/l.blocks) {
 		c := l.cut(order)
 		if c == nil {
@@ -312,7 +312,7 @@ func (l *orderSearch) best(order []int) ([]stagePart, float64) {
 		if v := l.mode.of(p.s, p.x); v < value {
 			list, value = c, v
 		}
-		if l.mode.weight == 0 && !l.mode.busiest || (!l.mode.busiest && p.s+least >= value) {
+		if l.mode.weight == 0 && !l.mode.busiest || (!l.mode.busiest && p.s+minimum >= value) {
 			break
 		}
 		l.limit = p.x * strict
@@ -331,11 +331,11 @@ const (
 func (l *orderSearch) busy(order []int) float64 {
 	stages := 0
 	for _, h := range order {
-		most := 0
+		maximum := 0
 		for _, w := range l.table(h).configs {
-			most = max(most, len(w.engines))
+			maximum = max(maximum, len(w.engines))
 		}
-		stages += most
+		stages += maximum
 	}
 	if l.swift == nil {
 		l.swift = l.f.minBlockSeconds()

@@ -41,33 +41,33 @@ const (
 
 // Member is one device of a sequence-parallel group. It holds the weights of all of the stage's blocks.
 type Member struct {
-	Node      NodeID    `json:"node"`
-	Name      string    `json:"name"` // the node's label
-	Device    string    `json:"device"`
-	Class     string    `json:"class"`           // the device's numerics class when it works alone
-	Share     float64   `json:"share"`           // fraction of the tokens; the members' shares add up to 1
-	Heads     int       `json:"heads,omitempty"` // number of its attention heads, in the all-to-all exchange
-	Slots     int       `json:"slots"`           // this field and the next seven are as in [Stage]
-	Ring      int       `json:"ring"`
-	Tiers     []Tier    `json:"tiers"`
-	Rest      []Resting `json:"-"`
-	Whole     bool      `json:"-"`
-	Weights   Bytes     `json:"weight_bytes"`
-	Peak      Bytes     `json:"peak_bytes"`
-	Available Bytes     `json:"available_bytes"`
-	Compute   float64   `json:"compute_seconds"`        // per forward, for its share
-	Expansion float64   `json:"streaming_seconds"`      // dequantisation that compute does not hide
-	Stream    float64   `json:"stream_seconds"`         // copies of weights per forward, hidden or not
-	Exchanged float64   `json:"exchange_seconds"`       // time per forward in which its link carries activations, hidden or not
-	Load      float64   `json:"load_seconds"`           // 0 if the node's load rate is unknown
-	Spared    Bytes     `json:"spared_bytes,omitempty"` // weights that it does not load, because only other members' tokens use them
+	Node              NodeID           `json:"node"`
+	Name              string           `json:"name"` // the node's label
+	Device            string           `json:"device"`
+	Class             string           `json:"class"`           // the device's numerics class when it works alone
+	Share             float64          `json:"share"`           // fraction of the tokens; the members' shares add up to 1
+	Heads             int              `json:"heads,omitempty"` // number of its attention heads, in the all-to-all exchange
+	Slots             int              `json:"slots"`           // this field and the next seven are as in [Stage]
+	Ring              int              `json:"ring"`
+	Tiers             []Tier           `json:"tiers"`
+	Offloaded         []OffloadedRange `json:"-"`
+	FitsWholeBlocks   bool             `json:"-"`
+	Weights           Bytes            `json:"weight_bytes"`
+	Peak              Bytes            `json:"peak_bytes"`
+	Available         Bytes            `json:"available_bytes"`
+	Compute           float64          `json:"compute_seconds"`        // per forward, for its share
+	DequantiseSeconds float64          `json:"streaming_seconds"`      // dequantisation that compute does not hide
+	Stream            float64          `json:"stream_seconds"`         // copies of weights per forward, hidden or not
+	Exchanged         float64          `json:"exchange_seconds"`       // time per forward in which its link carries activations, hidden or not
+	Load              float64          `json:"load_seconds"`           // 0 if the node's load rate is unknown
+	OmittedWeights    Bytes            `json:"spared_bytes,omitempty"` // weights that it does not load, because only other members' tokens use them
 }
 
-// Wire is the bottleneck link of a sequence-parallel group's exchange.
-type Wire struct {
-	Node  NodeID  `json:"node,omitempty"`
-	Needs float64 `json:"needs_bytes_per_second"` // the rate at which compute hides the exchange
-	Has   float64 `json:"has_bytes_per_second"`
+// ExchangeLink is the bottleneck link of a sequence-parallel group's exchange.
+type ExchangeLink struct {
+	Node          NodeID  `json:"node,omitempty"`
+	RequiredRate  float64 `json:"needs_bytes_per_second"` // the rate at which compute hides the exchange
+	AvailableRate float64 `json:"has_bytes_per_second"`
 }
 
 // allowsSeqParallel reports whether nodes may form sequence-parallel groups.
@@ -83,9 +83,9 @@ func (c Constraints) requiresTensorParallel() bool {
 	return c.Split == SplitTensor || c.Split == SplitSums
 }
 
-// Cut selects a split. SplitLayers and SplitTokens also forbid tensor parallelism, and changing from them to
+// SetSplit selects a split. SplitLayers and SplitTokens also forbid tensor parallelism, and changing from them to
 // another split allows it again.
-func (c *Constraints) Cut(s Split) {
+func (c *Constraints) SetSplit(s Split) {
 	whole := func(s Split) bool { return s == SplitLayers || s == SplitTokens }
 	switch {
 	case whole(s):
@@ -113,11 +113,11 @@ func (t *seqGroup) describe(f *searchSpace, s *Stage, p stagePart, r role) {
 	}
 	alone := 0.0 // seconds of the blocks without any waiting
 	each(func(run Run, blocks float64) {
-		most := 0.0
+		maximum := 0.0
 		for i, d := range t.devices {
-			most = max(most, t.busy(i, loadOf(run.Block, d, t.rates[i]), t.blockTraffic(trafficOf(run.Block))))
+			maximum = max(maximum, t.busy(i, loadOf(run.Block, d, t.rates[i]), t.blockTraffic(trafficOf(run.Block))))
 		}
-		alone += blocks * most
+		alone += blocks * maximum
 	})
 	tight := 0.0
 	for i, e := range t.members {
@@ -126,9 +126,9 @@ func (t *seqGroup) describe(f *searchSpace, s *Stage, p stagePart, r role) {
 		m := Member{
 			Node: n.machine(), Name: n.Label(), Device: e.devices[0], Share: t.shares[i], Class: e.class,
 			Slots: cost.slots, Ring: cost.ring, Tiers: e.tiers(cost, p.x, p.y), Weights: cost.weights, Peak: cost.peak, Available: e.available,
-			Expansion: cost.expansion, Stream: cost.stream,
+			DequantiseSeconds: cost.expansion, Stream: cost.stream,
 		}
-		m.Rest, m.Whole = e.offloadRanges(cost, s.First, p.x, p.y)
+		m.Offloaded, m.FitsWholeBlocks = e.offloadRanges(cost, s.First, p.x, p.y)
 		if t.heads != nil {
 			m.Heads = t.heads[i]
 		}
@@ -155,14 +155,14 @@ func (t *seqGroup) describe(f *searchSpace, s *Stage, p stagePart, r role) {
 		})
 		m.Exchanged = all.bytes / t.ports[i].rate
 		if i > 0 && t.spares(f.model) {
-			each(func(run Run, blocks float64) { m.Spared += Bytes(blocks) * run.Block.Spare })
+			each(func(run Run, blocks float64) { m.OmittedWeights += Bytes(blocks) * run.Block.MinorWeights })
 		}
 		if n.Load > 0 {
 			m.Load = float64(cost.weights+cost.bytes) / n.Load
 		}
 		if needs := max(all.requiredRate(alone), back.requiredRate(alone)); needs/t.ports[i].rate > tight {
 			tight = needs / t.ports[i].rate
-			s.Wire = Wire{Node: t.limitingMachine(f, i), Needs: needs, Has: t.ports[i].rate}
+			s.ExchangeLink = ExchangeLink{Node: t.limitingMachine(f, i), RequiredRate: needs, AvailableRate: t.ports[i].rate}
 		}
 		s.Members = append(s.Members, m)
 	}
@@ -189,8 +189,8 @@ func (t *seqGroup) busy(i int, l load, of traffic) float64 {
 	return max(t.computeSeconds(i, l).at(t.shares[i])+of.work, l.read)
 }
 
-// Attends returns a member's fraction of the attention heads, in the all-to-all exchange.
-func (s *Stage) Attends(member int) float64 {
+// HeadFraction returns a member's fraction of the attention heads, in the all-to-all exchange.
+func (s *Stage) HeadFraction(member int) float64 {
 	all := 0
 	for _, m := range s.Members {
 		all += m.Heads
@@ -212,30 +212,30 @@ func (s *Stage) HeadGroups() int {
 	if common == 0 {
 		return 0
 	}
-	groups, least := all/common, leastGroups
+	groups, minimum := all/common, minHeadGroups
 	if s.Exchange == ExchangeShards {
-		least = ShardHeadGroups
+		minimum = ShardHeadGroups
 	}
 	for n := groups; n <= all; n += groups {
-		if all%n == 0 && n >= least {
+		if all%n == 0 && n >= minimum {
 			return n
 		}
 	}
 	return all
 }
 
-// leastGroups is the minimum number of head groups that agents send in sequence.
-const leastGroups = 4
+// minHeadGroups is the minimum number of head groups that agents send in sequence.
+const minHeadGroups = 4
 
-// Part returns a text such as "54 % of tokens".
-func (m Member) Part() string { return fmt.Sprintf("%.0f %% of tokens", 100*m.Share) }
+// ShareText returns a text such as "54 % of tokens".
+func (m Member) ShareText() string { return fmt.Sprintf("%.0f %% of tokens", 100*m.Share) }
 
 // stage returns a Stage with the member's tiers and staging buffers.
 func (m Member) stage() Stage { return Stage{Tiers: m.Tiers, Ring: m.Ring, Slots: m.Slots} }
 
-// SharedText summarises the plan's sequence parallelism in one line, such as "tokens over 2 nodes: 18.9 s/it, one
+// SeqParallelText summarises the plan's sequence parallelism in one line, such as "tokens over 2 nodes: 18.9 s/it, one
 // host 34.5; needs 2.5 Gbit/s, has 9.4". It returns "" if the plan has none.
-func (p *Plan) SharedText() string {
+func (p *Plan) SeqParallelText() string {
 	for i := range p.Stages {
 		s := &p.Stages[i]
 		if len(s.Members) == 0 {
@@ -260,7 +260,7 @@ func (p *Plan) SharedText() string {
 				text += ", one host " + one
 			}
 		}
-		if needs := p.NeedsText(); needs != "" {
+		if needs := p.BandwidthText(); needs != "" {
 			text += "; " + needs
 		}
 		return text
@@ -280,12 +280,12 @@ func (s *Stage) over() string {
 	return fmt.Sprintf("%s of %s", plaintext.Count(len(s.Members), "device"), plaintext.Count(n, "node"))
 }
 
-// NeedsText compares the bandwidth that a sequence-parallel group needs on its bottleneck link with that link's
+// BandwidthText compares the bandwidth that a sequence-parallel group needs on its bottleneck link with that link's
 // rate, as in "needs 2.5 Gbit/s, has 9.4". It returns "" if nothing is exchanged over a limited link.
-func (p *Plan) NeedsText() string {
+func (p *Plan) BandwidthText() string {
 	for _, s := range p.Stages {
-		if w := s.Wire; w.Needs > 0 {
-			return fmt.Sprintf("needs %s Gbit/s, has %s", gigabits(w.Needs), gigabits(w.Has))
+		if w := s.ExchangeLink; w.RequiredRate > 0 {
+			return fmt.Sprintf("needs %s Gbit/s, has %s", gigabits(w.RequiredRate), gigabits(w.AvailableRate))
 		}
 	}
 	return ""
@@ -319,7 +319,7 @@ func gigabits(rate float64) string {
 
 // sharedLines returns the lines that explain the gain and the cost of sequence parallelism.
 func (p *Plan) sharedLines() []string {
-	text := p.SharedText()
+	text := p.SeqParallelText()
 	if text == "" {
 		return nil
 	}
@@ -332,7 +332,7 @@ func (p *Plan) sharedLines() []string {
 			held += t.Bytes
 		}
 		if len(s.Members) > 0 && held > weights {
-			weights, members, first, spared = held, len(s.Members), s.Members[0].Name, s.Members[1].Spared
+			weights, members, first, spared = held, len(s.Members), s.Members[0].Name, s.Members[1].OmittedWeights
 			if s.machines() < members {
 				first += "/" + s.Device
 			}
@@ -351,27 +351,27 @@ func (p *Plan) sharedLines() []string {
 	return append(lines, fmt.Sprintf("each of the %d holds a full copy of the stage's weights: %s to transfer and store", members, weights))
 }
 
-// leastLate is the smallest fraction of a stage's time for which waiting for a link is reported.
-const leastLate = 0.02
+// minReportedWait is the smallest fraction of a stage's time for which waiting for a link is reported.
+const minReportedWait = 0.02
 
-// late describes how long the members wait in each forward for the link of [Plan.NeedsText]. It returns "" if that
+// late describes how long the members wait in each forward for the link of [Plan.BandwidthText]. It returns "" if that
 // link is fast enough.
 func (p *Plan) late() string {
 	for i := range p.Stages {
 		s, busy := &p.Stages[i], 0.0
-		if s.Wire.Needs == 0 {
+		if s.ExchangeLink.RequiredRate == 0 {
 			continue
 		}
 		for _, m := range s.Members {
 			busy = max(busy, m.Compute)
 		}
 		waits := s.Compute - busy
-		if s.Wire.Needs <= s.Wire.Has || waits < leastLate*s.Compute {
+		if s.ExchangeLink.RequiredRate <= s.ExchangeLink.AvailableRate || waits < minReportedWait*s.Compute {
 			return ""
 		}
 		link := "the links between them"
 		if s.machines() > 1 {
-			at := slices.IndexFunc(s.Members, func(m Member) bool { return m.Node == s.Wire.Node })
+			at := slices.IndexFunc(s.Members, func(m Member) bool { return m.Node == s.ExchangeLink.Node })
 			link = s.Members[max(0, at)].Name + "'s link"
 		}
 		return fmt.Sprintf("the link is too slow: in each model call the GPUs wait %s for %s", Seconds(waits), link)

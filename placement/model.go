@@ -20,22 +20,22 @@ type DType string
 
 // Model is the block table of one checkpoint: the cost of each of its blocks for one workload.
 type Model struct {
-	Name         string
-	ComputeDType DType
-	StoredDType  DType   // dtype of the weights in the file, used only in advice
-	Runs         []Run   // in execution order
-	Head, Tail   Cost    // run by the first and the last stage
-	Vec          Bytes   // values that are sent with every boundary, such as the modulation vector
-	Input        Bytes   // endpoint to first stage, per forward
-	Output       Bytes   // last stage to endpoint, per forward
-	Tokens       float64 // per forward, for looking up rates; 0 selects each curve's largest size
-	fold         *fold   // set if Runs merges several real runs into one
-	Heads        int     // attention heads, which a tensor-parallel degree must divide; 0 forbids tensor parallelism
-	Lesser       float64 // fraction of the tokens in secondary streams, such as text, which one member can take entirely
-	MinStep      float64 // seconds in which the client prepares a forward while the cluster computes it
-	Coded        CodedState
-	Caches       Caches
-	Shards       ShardCost
+	Name               string
+	ComputeDType       DType
+	StoredDType        DType   // dtype of the weights in the file, used only in advice
+	Runs               []Run   // in execution order
+	Head, Tail         Cost    // run by the first and the last stage
+	Vec                Bytes   // values that are sent with every boundary, such as the modulation vector
+	Input              Bytes   // endpoint to first stage, per forward
+	Output             Bytes   // last stage to endpoint, per forward
+	Tokens             float64 // per forward, for looking up rates; 0 selects each curve's largest size
+	fold               *fold   // set if Runs merges several real runs into one
+	Heads              int     // attention heads, which a tensor-parallel degree must divide; 0 forbids tensor parallelism
+	MinorTokenFraction float64 // fraction of the tokens in secondary streams, such as text, which one member can take entirely
+	MinStep            float64 // seconds in which the client prepares a forward while the cluster computes it
+	Coded              CodedState
+	Caches             Caches
+	Shards             ShardCost
 }
 
 // Run is a sequence of identical blocks.
@@ -48,21 +48,21 @@ type Run struct {
 
 // Cost is the memory and work that one block, the head or the tail needs for one forward of the workload.
 type Cost struct {
-	Weights     Bytes   // in their stored format
-	Staging     Bytes   // dequantised or packed weights in a staging buffer; 0 if the engine uses the stored bytes
-	Expansion   Bytes   // stored bytes that are dequantised in every forward
-	Linear      float64 // FLOPs in matrix products with weights
-	Attention   float64 // FLOPs in attention
-	Elementwise Bytes   // memory traffic of all other operations: norms, modulation and activation functions
-	Scratch     Bytes   // peak of the live activations of one forward, including its input and output
-	Cache       Bytes   // cache of a causal model's block, which stays on the compute device even if the block is offloaded
-	Collective  Bytes   // partial sums in both all-reduces of a tensor-parallel block
-	Repeated    Bytes   // extra memory traffic under tensor parallelism: each of g devices has Elementwise/g + Repeated*(1-1/g)
-	Query       Bytes   // Q of all tokens that attend to each other in one block
-	KeyValue    Bytes   // K and V of these tokens; 0 if the block does not support sequence parallelism
-	Spare       Bytes   // the part of Weights that only the Model.Lesser tokens use, which members without them do not load
-	Issue       float64 // seconds in which the host issues the operations; they overlap with a GPU's work, but not a CPU's
-	Coded       CodedCost
+	Weights         Bytes   // in their stored format
+	Staging         Bytes   // dequantised or packed weights in a staging buffer; 0 if the engine uses the stored bytes
+	DequantiseBytes Bytes   // stored bytes that are dequantised in every forward
+	Linear          float64 // FLOPs in matrix products with weights
+	Attention       float64 // FLOPs in attention
+	Elementwise     Bytes   // memory traffic of all other operations: norms, modulation and activation functions
+	Scratch         Bytes   // peak of the live activations of one forward, including its input and output
+	Cache           Bytes   // cache of a causal model's block, which stays on the compute device even if the block is offloaded
+	Collective      Bytes   // partial sums in both all-reduces of a tensor-parallel block
+	Repeated        Bytes   // extra memory traffic under tensor parallelism: each of g devices has Elementwise/g + Repeated*(1-1/g)
+	Query           Bytes   // Q of all tokens that attend to each other in one block
+	KeyValue        Bytes   // K and V of these tokens; 0 if the block does not support sequence parallelism
+	MinorWeights    Bytes   // the part of Weights that only the Model.MinorTokenFraction tokens use, which members without them do not load
+	Issue           float64 // seconds in which the host issues the operations; they overlap with a GPU's work, but not a CPU's
+	Coded           CodedCost
 }
 
 // Blocks returns the number of blocks in all runs.
@@ -122,8 +122,8 @@ func (m Model) Validate() error {
 	if m.ComputeDType == "" {
 		return bad("compute dtype", "empty: name one, such as bf16")
 	}
-	if !(m.Lesser >= 0 && m.Lesser < 1) {
-		return bad("lesser tokens", "%g of all: must be 0 or more, and less than 1", m.Lesser)
+	if !(m.MinorTokenFraction >= 0 && m.MinorTokenFraction < 1) {
+		return bad("lesser tokens", "%g of all: must be 0 or more, and less than 1", m.MinorTokenFraction)
 	}
 	if !(m.MinStep >= 0 && m.MinStep <= maxOverheadSeconds) {
 		return bad("minimum step", "%g s is out of range", m.MinStep)
@@ -173,15 +173,15 @@ func (c Cost) invalid() string {
 		name string
 		size Bytes
 	}{
-		{"weights", c.Weights}, {"staging", c.Staging}, {"expansion", c.Expansion},
-		{"elementwise", c.Elementwise}, {"scratch", c.Scratch}, {"Q", c.Query}, {"K and V", c.KeyValue}, {"spare weights", c.Spare}, {"repeated traffic", c.Repeated},
+		{"weights", c.Weights}, {"staging", c.Staging}, {"expansion", c.DequantiseBytes},
+		{"elementwise", c.Elementwise}, {"scratch", c.Scratch}, {"Q", c.Query}, {"K and V", c.KeyValue}, {"spare weights", c.MinorWeights}, {"repeated traffic", c.Repeated},
 		{"cache", c.Cache}, {"codes", c.Coded.Codes}, {"exact state", c.Coded.State}, {"decoding traffic", c.Coded.Elementwise},
 	} {
 		if b.size < 0 || b.size > maxBytes {
 			return fmt.Sprintf("%s of %d bytes is out of range", b.name, int64(b.size))
 		}
 	}
-	if c.Spare > c.Weights {
+	if c.MinorWeights > c.Weights {
 		return "spare weights are more than all weights"
 	}
 	if !(c.Issue >= 0 && c.Issue <= maxOverheadSeconds) {
@@ -199,13 +199,13 @@ func (c Cost) invalid() string {
 	return ""
 }
 
-// expands reports whether any part of the model is dequantised, and so needs Device.Expansion.
+// expands reports whether any part of the model is dequantised, and so needs Device.DequantiseRate.
 func (m Model) expands() bool {
-	if m.Head.Expansion > 0 || m.Tail.Expansion > 0 {
+	if m.Head.DequantiseBytes > 0 || m.Tail.DequantiseBytes > 0 {
 		return true
 	}
 	for _, r := range m.Runs {
-		if r.Block.Expansion > 0 {
+		if r.Block.DequantiseBytes > 0 {
 			return true
 		}
 	}

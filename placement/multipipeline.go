@@ -237,17 +237,17 @@ func (s *solver) heuristicPartitions(nodes []int) (*candidate, error) {
 	if whole.pipe != nil {
 		take(append(slices.Clone(alone), whole.pipe))
 	}
-	if best != nil && s.problem.Objective.kind() == ObjectiveThroughput && slices.Min(s.space.minBlockSeconds())/peels >= best.worth.seconds {
+	if best != nil && s.problem.Objective.kind() == ObjectiveThroughput && slices.Min(s.space.minBlockSeconds())/maxGreedyPipelines >= best.worth.seconds {
 		return best, nil // so few pipelines cannot be better, even with one block per stage
 	}
 	// Greedily take the best pipeline over all nodes, then the best over the remaining nodes, and so on.
 	var peeled []*priced
 	left := nodes
-	most := peels
+	maximum := maxGreedyPipelines
 	if s.problem.Objective.kind() == ObjectiveBatch { // each request may gain from its own pipeline
-		most = max(most, min(s.problem.Objective.size(), mostPeels))
+		maximum = max(maximum, min(s.problem.Objective.size(), maxGreedyBatchPipelines))
 	}
-	for len(peeled) < most && len(left) > 0 {
+	for len(peeled) < maximum && len(left) > 0 {
 		o, err := s.run(left, s.shareMode(1))
 		if err != nil {
 			return nil, err
@@ -262,11 +262,11 @@ func (s *solver) heuristicPartitions(nodes []int) (*candidate, error) {
 	return best, nil
 }
 
-// peels limits the pipelines that are chosen greedily, each by a search over all remaining nodes.
-const peels = 4
+// maxGreedyPipelines limits the pipelines that are chosen greedily, each by a search over all remaining nodes.
+const maxGreedyPipelines = 4
 
-// mostPeels is that limit for a batch.
-const mostPeels = 8
+// maxGreedyBatchPipelines is that limit for a batch.
+const maxGreedyBatchPipelines = 8
 
 // selfSufficientNodes returns the nodes that hold the whole model, each as its own pipeline, and the other
 // nodes.

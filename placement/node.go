@@ -30,16 +30,16 @@ type Node struct {
 	// HasClient is set if the client, such as ComfyUI, and the endpoint run on this node's machine. See [EndpointLinks].
 	HasClient bool
 
-	RAM         Bytes   // host memory for offloaded weights; 0 disables this tier
-	PageableRAM Bytes   // the part of RAM that exceeds the budget for pinned memory, and is used last
-	Lend        Bytes   // host memory that may hold other nodes' offloaded weights
-	Disk        float64 // bytes/s at which a running stage may stream from the node's disk; 0 disables this tier
-	HostBus     float64 // bytes/s from host memory to all devices together; 0 if only HostToDevice is a limit
-	PeerLatency float64 // seconds of one transfer or collective between devices of this node
-	Member      bool    // its devices may share blocks with those of other nodes
-	Cards       bool    // each of several devices may be a member, or a pipeline, by itself
-	ShardRAM    Bytes   // in addition to RAM, for shards only: they need no buffers between stages
-	Ranks       Ranks   // which of its devices may share the weights of blocks
+	RAM             Bytes   // host memory for offloaded weights; 0 disables this tier
+	PageableRAM     Bytes   // the part of RAM that exceeds the budget for pinned memory, and is used last
+	Lend            Bytes   // host memory that may hold other nodes' offloaded weights
+	Disk            float64 // bytes/s at which a running stage may stream from the node's disk; 0 disables this tier
+	HostBus         float64 // bytes/s from host memory to all devices together; 0 if only HostToDevice is a limit
+	PeerLatency     float64 // seconds of one transfer or collective between devices of this node
+	Member          bool    // its devices may join sequence-parallel groups
+	AllowsPerDevice bool    // each of its devices may be a group member or a pipeline by itself
+	ShardRAM        Bytes   // in addition to RAM, for shards only: they need no buffers between stages
+	Ranks           Ranks   // which of its devices may form a tensor-parallel group
 
 	Host NodeID  // set if this Node stands for a single device: the id of the real node
 	Bus  float64 // bytes/s between such a device and the other devices of its host
@@ -99,34 +99,34 @@ const (
 
 // Device is one compute device and its memory.
 type Device struct {
-	ID          string // "cpu", "cuda:0"
-	Kind        DeviceKind
-	Model       string // the vendor's name for it; different models never count as identical devices
-	Allocatable Bytes  // memory that this deployment may use, including Reserve
-	Reserve     Bytes  // memory that stays free
-	Rates       []Rate
-	Expansion   float64 // stored bytes/s that it dequantises into a staging buffer
-	Memory      float64 // memory bandwidth in bytes/s
-	Overlap     bool    // it can dequantise into a second staging buffer while it computes
-	InCodes     bool    // it multiplies quantised weights as they are stored, and so dequantises no block
+	ID                  string // "cpu", "cuda:0"
+	Kind                DeviceKind
+	Model               string // the vendor's name for it; different models never count as identical devices
+	Allocatable         Bytes  // memory that this deployment may use, including Reserve
+	Reserve             Bytes  // memory that stays free
+	Rates               []Rate
+	DequantiseRate      float64 // stored bytes/s that it dequantises into a staging buffer
+	Memory              float64 // memory bandwidth in bytes/s
+	Overlap             bool    // it can dequantise into a second staging buffer while it computes
+	MultipliesQuantised bool    // it multiplies quantised weights as they are stored, and so dequantises no block
 
-	InRAM            bool    // a GPU with unified memory, for which the host's RAM is no offload tier
+	UnifiedMemory    bool    // a GPU with unified memory, for which the host's RAM is no offload tier
 	HostToDevice     float64 // bytes/s from host memory; 0 if weights cannot be streamed to it
 	PageableToDevice float64 // bytes/s from Node.PageableRAM; 0 selects half of HostToDevice
 	Peer             float64 // bytes/s to and from the other devices of its node; 0 if it works alone
 	Class            string  // numerics class without the dtype; see [Device.NumericsClass] for the default
 	Kernels          string  // its fused kernels, which Class also names; the members of a group must have equal kernels
-	AnyRows          bool    // batch-invariant: a row's result does not depend on the number of rows; implied for native classes
-	Source           Source  // origin of Rates, Memory and Expansion
+	BatchInvariant   bool    // batch-invariant: a row's result does not depend on the number of rows; implied for native classes
+	Source           Source  // origin of Rates, Memory and DequantiseRate
 	Spread           float64 // relative uncertainty of the rates; 0 selects the default of Source
 
 	// The solver ignores the following rates. The planner folds those that a model uses into Rates, Memory and
-	// Expansion before it calls the solver.
+	// DequantiseRate before it calls the solver.
 
 	// KernelRates has the rates of the device's fused kernels by role: FLOP/s for products and attention, and bytes/s
-	// for norms and dequantisation, counted like Memory and Expansion.
+	// for norms and dequantisation, counted like Memory and DequantiseRate.
 	KernelRates map[string]float64
-	Dequantise  kernels.FormatRates // Expansion for each kind of stored format
+	Dequantise  kernels.FormatRates // DequantiseRate for each kind of stored format
 	ComputeInt8 float64             // FLOP/s of int8 layers without a fused kernel; 0 if unknown
 }
 
@@ -388,7 +388,7 @@ func (d Device) validate(bad func(string, float64, string) error, rate func(stri
 	for _, f := range []struct {
 		name string
 		rate float64
-	}{{"expansion bytes/s", d.Expansion}, {"host to device bytes/s", d.HostToDevice}, {"pageable RAM to device bytes/s", d.PageableToDevice}, {"peer bytes/s", d.Peer}} {
+	}{{"expansion bytes/s", d.DequantiseRate}, {"host to device bytes/s", d.HostToDevice}, {"pageable RAM to device bytes/s", d.PageableToDevice}, {"peer bytes/s", d.Peer}} {
 		if f.rate != 0 {
 			if err := rate(d.ID+" "+f.name, f.rate); err != nil {
 				return err
@@ -432,7 +432,7 @@ func validateNodes(nodes []Node, m Model) error {
 			continue
 		}
 		for _, d := range n.computing(m) {
-			if d.Expansion == 0 {
+			if d.DequantiseRate == 0 {
 				return &NodeError{Node: n.ID, Field: d.ID + " expansion bytes/s", Problem: fmt.Sprintf("model %s expands its weights in every pass; measure the node again", m.Name)}
 			}
 		}

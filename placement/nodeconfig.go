@@ -33,7 +33,7 @@ func (d *Device) specKey() string {
 	b = append(b, '|')
 	b = append(b, d.Class...)
 	b = append(b, '|')
-	for _, f := range []float64{d.Expansion, d.Memory, d.HostToDevice, d.PageableToDevice, d.Peer, d.Spread, float64(boolInt(d.Overlap)), float64(boolInt(d.InRAM)), float64(boolInt(d.AnyRows)), float64(boolInt(d.InCodes))} {
+	for _, f := range []float64{d.DequantiseRate, d.Memory, d.HostToDevice, d.PageableToDevice, d.Peer, d.Spread, float64(boolInt(d.Overlap)), float64(boolInt(d.UnifiedMemory)), float64(boolInt(d.BatchInvariant)), float64(boolInt(d.MultipliesQuantised))} {
 		b = strconv.AppendFloat(append(b, ' '), f, 'x', -1, 64)
 	}
 	b = append(b, d.Source...)
@@ -149,7 +149,7 @@ func (f *searchSpace) singleDevice(i int, d *Device) *engine {
 	e.node, e.devices = i, []string{d.ID}
 	if d.Kind == KindGPU {
 		for _, o := range n.gpus() {
-			if o.ID != d.ID && !o.InRAM {
+			if o.ID != d.ID && !o.UnifiedMemory {
 				e.sources = append(e.sources, source{kind: TierDonor, where: o.ID, capacity: o.available(c), rate: min(o.Peer, d.Peer)})
 			}
 		}
@@ -164,12 +164,12 @@ func (f *searchSpace) sharedTiers(i int, d *Device, g int) []source {
 	n := &f.nodes[i]
 	var out []source
 	if d.Kind == KindGPU {
-		if !d.InRAM {
+		if !d.UnifiedMemory {
 			out = append(out, n.ramSource(d, g))
 		}
 		for _, r := range f.remote[n.ID] {
 			out = append(out, source{
-				kind: TierRemote, where: r.where, capacity: r.capacity / Bytes(g), room: r.lend / Bytes(g),
+				kind: TierRemote, where: r.where, capacity: r.capacity / Bytes(g), space: r.lend / Bytes(g),
 				rate: min(min(r.rate, n.Link.BytesPerSecond)/float64(g), d.HostToDevice),
 			})
 		}
@@ -195,7 +195,7 @@ func (n *Node) gpus() []*Device {
 // tensorGroup returns a tensor-parallel group of g identical devices of one node, or nil if there can be none.
 func (f *searchSpace) tensorGroup(i int, k identicalDevices, g int) *engine {
 	n, c := &f.nodes[i], f.problem.Constraints
-	if n.Ranks != RanksAlike || !f.allowsDegree(g) || !(k.devices[0].Peer > 0) || k.devices[0].Kind != KindGPU {
+	if n.Ranks != RanksIdentical || !f.allowsDegree(g) || !(k.devices[0].Peer > 0) || k.devices[0].Kind != KindGPU {
 		return nil
 	}
 	members := k.largest(g, c)

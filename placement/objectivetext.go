@@ -37,8 +37,8 @@ func ParseObjective(text string) (Objective, error) {
 	return o, nil
 }
 
-// Word returns the objective in the form that [ParseObjective] reads.
-func (o Objective) Word() string {
+// Format returns the objective in the form that [ParseObjective] reads.
+func (o Objective) Format() string {
 	if o.kind() == ObjectiveBatch {
 		return fmt.Sprintf("%s=%d", ObjectiveBatch, o.size())
 	}

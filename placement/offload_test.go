@@ -26,7 +26,7 @@ func TestSpread(t *testing.T) {
 		{"two tiers", 2, []int{2, 2}, []int{0, -1, 1, 0, -1, 1}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			if diff := cmp.Diff(c.want, Spread(c.resident, c.counts)); diff != "" {
+			if diff := cmp.Diff(c.want, InterleaveBlocks(c.resident, c.counts)); diff != "" {
 				t.Error(diff)
 			}
 		})
@@ -38,7 +38,7 @@ func TestSpreadIsExactAndEven(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		resident := rapid.IntRange(0, 60).Draw(t, "resident")
 		counts := rapid.SliceOfN(rapid.IntRange(0, 30), 0, 5).Draw(t, "counts")
-		got := Spread(resident, counts)
+		got := InterleaveBlocks(resident, counts)
 		streamed := 0
 		for _, c := range counts {
 			streamed += c
@@ -92,17 +92,17 @@ func TestRestCoversWhatStreams(t *testing.T) {
 			return
 		}
 		for _, s := range p.Stages {
-			if s.Ring == 0 && len(s.Rest) > 0 {
-				t.Errorf("nothing streams and %v rest elsewhere", s.Rest)
+			if s.Ring == 0 && len(s.Offloaded) > 0 {
+				t.Errorf("nothing streams and %v rest elsewhere", s.Offloaded)
 			}
-			if s.Ring == 0 || !s.Whole {
+			if s.Ring == 0 || !s.FitsWholeBlocks {
 				continue
 			}
 			at, bytes := s.First, map[TierKind]Bytes{}
 			var streamed Bytes
-			for _, r := range s.Rest {
+			for _, r := range s.Offloaded {
 				if r.First < at || r.Blocks < 1 || r.First+r.Blocks > s.First+s.Blocks {
-					t.Fatalf("ranges %v of blocks %d-%d", s.Rest, s.First, s.First+s.Blocks-1)
+					t.Fatalf("ranges %v of blocks %d-%d", s.Offloaded, s.First, s.First+s.Blocks-1)
 				}
 				at = r.First + r.Blocks
 				for b := r.First; b < at; b++ {

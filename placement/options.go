@@ -146,7 +146,7 @@ func (c *chain) options(r role, x, y int, out []option) []option {
 // one x are visited in the order of y, so the split point only moves forwards.
 func (c *chain) balanced(r role, x, y int) (option, bool) {
 	n := x + y
-	least := func(list []option) float64 {
+	minimum := func(list []option) float64 {
 		if len(list) == 0 {
 			return math.Inf(1)
 		}
@@ -155,7 +155,7 @@ func (c *chain) balanced(r role, x, y int) (option, bool) {
 	m := c.cut // the first split at which the front is busier than the back
 	for ; m < n-c.b.stages; m++ {
 		front, back := c.sides(r, x, y, m)
-		if least(front) >= least(back) {
+		if minimum(front) >= minimum(back) {
 			break
 		}
 	}

@@ -82,7 +82,7 @@ func (o *oracle) memberBorrows(m Model, g *crowd, k int, s Stage, x *work) bool 
 // borrowers are two members that hold 4 of 10 blocks of 100 bytes, a ring of two among them, and a node that only lends.
 // Each computes its half of all blocks in 100 s, and gets 200 bytes of K and V meanwhile.
 func borrowers(nic float64) Problem {
-	d := Device{ID: "g0", Kind: KindGPU, Class: "c", AnyRows: true, Allocatable: 480, Memory: 1e18, HostToDevice: 1e9, Rates: []Rate{{DType: "bf16", Linear: 1, Attention: 1}}}
+	d := Device{ID: "g0", Kind: KindGPU, Class: "c", BatchInvariant: true, Allocatable: 480, Memory: 1e18, HostToDevice: 1e9, Rates: []Rate{{DType: "bf16", Linear: 1, Attention: 1}}}
 	node := func(id NodeID, devices ...Device) Node {
 		return Node{ID: id, HasModel: true, Member: true, Link: Link{BytesPerSecond: nic}, Devices: devices}
 	}
@@ -116,7 +116,7 @@ func TestMembersBorrow(t *testing.T) {
 			c.change(&p.Nodes[0], &p.Nodes[1], &p.Nodes[2])
 			plan, err := Place(p, Options{})
 			if c.step == 0 {
-				if !Infeasible(err) {
+				if !IsInfeasible(err) {
 					t.Errorf("%v, %v", plan, err)
 				}
 				return
@@ -163,7 +163,7 @@ func TestOracleMembersBorrow(t *testing.T) {
 		r := rand.New(rand.NewPCG(seed, 29))
 		p := borrowingProblem(r, objectives[seed%uint64(len(objectives))])
 		plan, err := Place(p, Options{SkipLosses: true})
-		if Infeasible(err) {
+		if IsInfeasible(err) {
 			continue
 		}
 		if err == nil {

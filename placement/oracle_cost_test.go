@@ -143,8 +143,8 @@ func (b bench) stageFilled(s *seat, from, to int, fill func(*work) bool) work {
 		if share > 1 {
 			w.compute += 2*(g-1)/g*float64(c.Collective)/s.rate + 2*(g-1)*s.latency
 		}
-		if c.Expansion > 0 {
-			w.expansion += float64(c.Expansion) / own.Expansion / g
+		if c.DequantiseBytes > 0 {
+			w.expansion += float64(c.DequantiseBytes) / own.DequantiseRate / g
 		}
 		staging = max(staging, divideUp(c.Staging, share))
 		scratch = max(scratch, int64(c.Scratch))
@@ -159,8 +159,8 @@ func (b bench) stageFilled(s *seat, from, to int, fill func(*work) bool) work {
 			add(block, s.degree)
 		} else {
 			w.compute += s.block(block)
-			if block.Expansion > 0 {
-				w.expansion += float64(block.Expansion) / s.figures.Expansion
+			if block.DequantiseBytes > 0 {
+				w.expansion += float64(block.DequantiseBytes) / s.figures.DequantiseRate
 			}
 			staging, scratch = max(staging, int64(block.Staging)), max(scratch, int64(block.Scratch+s.held(block)))
 		}

@@ -64,7 +64,7 @@ func randomCost(r *rand.Rand, scale int64) Cost {
 		Collective: Bytes(r.IntN(400)),
 	}
 	if r.IntN(5) < 2 {
-		c.Expansion, c.Staging = c.Weights, 2*c.Weights
+		c.DequantiseBytes, c.Staging = c.Weights, 2*c.Weights
 	}
 	return c
 }
@@ -163,7 +163,7 @@ func randomNode(r *rand.Rand, i int, m Model, tight float64, gpus bool) Node {
 	device := func(kind DeviceKind, id string) Device {
 		return Device{
 			ID: id, Kind: kind, Class: pick(r, "x", "x", "x", "native/y"), Allocatable: memory(), Reserve: Bytes(r.IntN(30)), Overlap: r.IntN(2) == 0,
-			Rates: randomRates(r), Expansion: float64(10 + r.IntN(500)), Memory: float64(50 + r.IntN(1000)),
+			Rates: randomRates(r), DequantiseRate: float64(10 + r.IntN(500)), Memory: float64(50 + r.IntN(1000)),
 		}
 	}
 	cpu := device(KindCPU, "cpu")

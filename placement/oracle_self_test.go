@@ -186,9 +186,9 @@ func dearer(m Model, work float64, size Bytes) Model {
 func TestOracleSlots(t *testing.T) {
 	m := smallModel()
 	m.Head, m.Tail = Cost{}, Cost{}
-	m.Runs[0].Block = Cost{Weights: 10, Staging: 30, Expansion: 10, Linear: 10, Scratch: 1}
+	m.Runs[0].Block = Cost{Weights: 10, Staging: 30, DequantiseBytes: 10, Linear: 10, Scratch: 1}
 	d := smallDevice("cpu", KindCPU, 0)
-	d.Expansion = 2
+	d.DequantiseRate = 2
 	for _, c := range []struct {
 		memory  Bytes
 		overlap bool

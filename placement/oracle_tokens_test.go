@@ -258,8 +258,8 @@ func (o *oracle) crowdOf(m Model, nodes []int, heads bool) *crowd {
 		linear, score, _ := b.curveAt(s.device)
 		for _, c := range []Cost{m.Head, m.Tail} {
 			t, _, _ := (&sharer{device: s.device, linear: linear, score: score}).figures(c)
-			if ends[k] += t; c.Expansion > 0 {
-				ends[k] += float64(c.Expansion) / s.device.Expansion
+			if ends[k] += t; c.DequantiseBytes > 0 {
+				ends[k] += float64(c.DequantiseBytes) / s.device.DequantiseRate
 			}
 		}
 		ends[k] += star(m.Input, n) + star(m.Output, n)
@@ -511,13 +511,13 @@ func (b bench) togetherFilled(s *seat, from, to int, fill func(g *crowd, member 
 			}
 			return 2 * each
 		}
-		if m := &own.model; i > 0 && m.Lesser > 0 && g.members[0].share >= m.Lesser { // it never has these tokens
+		if m := &own.model; i > 0 && m.MinorTokenFraction > 0 && g.members[0].share >= m.MinorTokenFraction { // it never has these tokens
 			m.Runs = slices.Clone(m.Runs)
 			for r := range m.Runs {
-				m.Runs[r].Block.Weights -= m.Runs[r].Block.Spare
+				m.Runs[r].Block.Weights -= m.Runs[r].Block.MinorWeights
 			}
 			one.block = func(c Cost) float64 {
-				c.Weights += c.Spare // the time is that of all members with all weights
+				c.Weights += c.MinorWeights // the time is that of all members with all weights
 				return g.block(c)
 			}
 		}
@@ -541,11 +541,11 @@ func sharedProblem(r *rand.Rand, objective ObjectiveKind) Problem {
 	query, grouped := Bytes(1+r.IntN(20)), pick(r, Bytes(2), 2, 2, 1)
 	lesser, spare := pick(r, 0, 0.1, 0.3, 0.5), Bytes(r.IntN(4))
 	eachModel(&p, func(m *Model, size int) {
-		m.Runs, m.Lesser = slices.Clone(m.Runs), lesser
+		m.Runs, m.MinorTokenFraction = slices.Clone(m.Runs), lesser
 		for i := range m.Runs {
 			b := &m.Runs[i].Block
 			b.Query, b.KeyValue = query*Bytes(size), grouped*query*Bytes(size)
-			b.Spare = b.Weights * spare / 4
+			b.MinorWeights = b.Weights * spare / 4
 		}
 	})
 	for i := range p.Nodes {

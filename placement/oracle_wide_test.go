@@ -146,7 +146,7 @@ func TestOracleRemote(t *testing.T) {
 			p.Nodes[i].Lend = pick(r, Bytes(0), Bytes(r.IntN(300)), p.Model.Weights())
 		}
 		plan, err := Place(p, Options{SkipLosses: true})
-		if Infeasible(err) && math.IsInf(without.value, 1) {
+		if IsInfeasible(err) && math.IsInf(without.value, 1) {
 			continue
 		}
 		if err == nil {

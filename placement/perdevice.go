@@ -29,7 +29,7 @@ func (f *searchSpace) perDevice(p Problem) (Problem, bool) {
 		return p, false
 	}
 	out, places := p, map[NodeID][]NodeID{}
-	out.Nodes, out.Constraints.Exclude = nil, nil // who is excluded is rejected
+	out.Nodes, out.Constraints.Exclude = nil, nil // excluded nodes are marked as rejected instead
 	for i, n := range f.nodes {
 		if n.Rejected = f.barred[i]; n.Rejected.Kind == ReasonMemory {
 			n.Rejected = Reason{}
@@ -78,7 +78,7 @@ func (f *searchSpace) chooseSplitNodes() map[int]bool {
 	ranks, turns := map[int]rank{}, map[string]int{}
 	for i := range f.nodes {
 		devices := f.nodes[i].computing(f.model)
-		if reason := f.barred[i].Kind; !f.nodes[i].Cards || reason != "" && reason != ReasonMemory || len(devices) < 2 {
+		if reason := f.barred[i].Kind; !f.nodes[i].AllowsPerDevice || reason != "" && reason != ReasonMemory || len(devices) < 2 {
 			continue
 		}
 		kind := f.equivalenceKey(i)

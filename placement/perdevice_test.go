@@ -35,7 +35,7 @@ func takenApart(p Problem, several bool) *oracle {
 			continue
 		}
 		devices := whole.candidates(n)
-		if !n.Cards || !n.HasModel || len(devices) < 2 {
+		if !n.AllowsPerDevice || !n.HasModel || len(devices) < 2 {
 			cards[n.ID] = card{host: n.ID, nic: n.Link.BytesPerSecond, away: n.Link.Latency, devices: 1}
 			apart.Nodes = append(apart.Nodes, n)
 			continue
@@ -93,7 +93,7 @@ func TestOracleCards(t *testing.T) {
 		p.Nodes = p.Nodes[:min(len(p.Nodes), 2)]
 		p.Groups, p.Constraints.MaxNodes, p.Constraints.MaxPipelines = nil, 0, pick(r, 0, 1)
 		for i := range p.Nodes {
-			p.Nodes[i].Cards = r.IntN(5) > 0
+			p.Nodes[i].AllowsPerDevice = r.IntN(5) > 0
 		}
 		want := bruteForceMany(p)
 		for _, several := range []bool{false, true} {

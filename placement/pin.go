@@ -33,9 +33,9 @@ const (
 
 // PinError reports pins that cannot be parsed or satisfied.
 type PinError struct {
-	Pins    []string // the pins at fault, as text
-	Problem string
-	Barred  ReasonKind // set if the pins are valid, but a node is currently unusable
+	Pins     []string // the pins at fault, as text
+	Problem  string
+	Unusable ReasonKind // set if the pins are valid, but a node is currently unusable
 }
 
 func (e *PinError) Error() string {

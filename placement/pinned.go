@@ -19,7 +19,7 @@ func (s *solver) pinned() (*Plan, error) {
 	}
 	for i, c := range cuts {
 		if r := s.space.barred[c.node]; r.Kind != "" && r.Kind != ReasonMemory {
-			return nil, &PinError{Pins: []string{s.problem.Constraints.Pins[i].String()}, Problem: "the node cannot be used: " + r.String(), Barred: r.Kind}
+			return nil, &PinError{Pins: []string{s.problem.Constraints.Pins[i].String()}, Problem: "the node cannot be used: " + r.String(), Unusable: r.Kind}
 		}
 	}
 	return s.forced(func(f *searchSpace, m mode) ([]stagePart, *Stage) { return f.cutParts(cuts, m) })
@@ -72,7 +72,7 @@ func (s *solver) forced(lay func(*searchSpace, mode) ([]stagePart, *Stage)) (*Pl
 		}
 	}
 	if best == nil {
-		err := &MisfitError{Label: s.problem.label(), Stage: *misfit}
+		err := &StageTooLargeError{Label: s.problem.label(), Stage: *misfit}
 		if s.problem.Constraints.Allocation != nil {
 			err.Advice = "offload more of its blocks"
 		}
@@ -172,7 +172,7 @@ func (s *solver) allocated() (*Plan, error) {
 		return nil, err
 	}
 	if r := s.space.barred[i]; r.Kind != "" && r.Kind != ReasonMemory {
-		return nil, &PinError{Pins: []string{a.Node}, Problem: "the node cannot be used: " + r.String(), Barred: r.Kind}
+		return nil, &PinError{Pins: []string{a.Node}, Problem: "the node cannot be used: " + r.String(), Unusable: r.Kind}
 	}
 	if err := a.check(s.nodes[i], s.problem.Model); err != nil {
 		return nil, err
@@ -192,7 +192,7 @@ func (s *solver) allocated() (*Plan, error) {
 	if err != nil {
 		return nil, err
 	}
-	plan.ByHand = true
+	plan.ManuallyAllocated = true
 	return plan, nil
 }
 
@@ -241,7 +241,7 @@ func (f *searchSpace) lenders(a *Allocation) error {
 		n := &f.nodes[i]
 		switch {
 		case !f.canLend(i):
-			return &PinError{Pins: []string{s.Device}, Problem: "the node cannot be used: " + f.barred[i].String(), Barred: f.barred[i].Kind}
+			return &PinError{Pins: []string{s.Device}, Problem: "the node cannot be used: " + f.barred[i].String(), Unusable: f.barred[i].Kind}
 		case n.Lend == 0:
 			return &ConstraintError{fmt.Sprintf("allocation: node %s lends no memory; start its agent with a larger --donate, or name another device", n.Label())}
 		}
@@ -277,7 +277,7 @@ func (f *searchSpace) manualEngine(i int, a *Allocation) *engine {
 	for _, s := range a.Spans {
 		blocks := f.model.split(s.First, s.Blocks)
 		x, y := shapeOf(f.model).region(blocks)
-		if s.Device == a.Compute || s.Device == "cpu" && d.InRAM {
+		if s.Device == a.Compute || s.Device == "cpu" && d.UnifiedMemory {
 			continue
 		}
 		h.streamed[0] += x
@@ -303,7 +303,7 @@ func (f *searchSpace) manualEngine(i int, a *Allocation) *engine {
 		}
 		seconds := src.seconds(used[src.where]-bytes, bytes)
 		h.stream += seconds
-		h.rest = joined(h.rest, Resting{First: s.First, Blocks: s.Blocks, Kind: src.kind, Where: src.where})
+		h.rest = joined(h.rest, OffloadedRange{First: s.First, Blocks: s.Blocks, Kind: src.kind, Where: src.where})
 		h.tiers = append(h.tiers, Tier{Kind: src.kind, Where: src.where, Blocks: s.Blocks, Bytes: bytes, Seconds: seconds})
 	}
 	e.manual = h
@@ -317,7 +317,7 @@ type manualAllocation struct {
 	largest   Bytes // weights of the largest such block
 	stream    float64
 	tiers     []Tier
-	rest      []Resting
+	rest      []OffloadedRange
 	fault     string // a device from which nothing can be streamed
 	full      string // a device that is too small
 	need, has Bytes

@@ -321,12 +321,12 @@ func (s *solver) bestSinglePipeline(beat float64) (*candidate, error) {
 // minTotalSeconds returns a lower bound on any pipeline's total time: every block runs on its fastest engine.
 // It needs no table.
 func (f *searchSpace) minTotalSeconds() float64 {
-	var least [2]float64
-	least[0], least[1] = math.Inf(1), math.Inf(1)
+	var minimum [2]float64
+	minimum[0], minimum[1] = math.Inf(1), math.Inf(1)
 	take := func(ways []nodeConfig) {
 		for _, w := range ways {
 			for _, e := range w.engines {
-				least[0], least[1] = min(least[0], e.runs[0].compute), min(least[1], e.runs[1].compute)
+				minimum[0], minimum[1] = min(minimum[0], e.runs[0].compute), min(minimum[1], e.runs[1].compute)
 			}
 		}
 	}
@@ -348,9 +348,9 @@ func (f *searchSpace) minTotalSeconds() float64 {
 		return 0
 	}
 	s := shapeOf(f.model)
-	t := float64(s.n2) * least[1]
+	t := float64(s.n2) * minimum[1]
 	if s.n1 > 0 {
-		t += float64(s.n1) * least[0]
+		t += float64(s.n1) * minimum[0]
 	}
 	return t * (1 - proof)
 }
@@ -374,13 +374,13 @@ func certify(step, bound float64) Certificate {
 // complete adds the notes, the digest, the one-node baseline and the unused nodes to a plan.
 func (s *solver) complete(plan *Plan) {
 	plan.Notes = append(plan.Notes, s.problem.strayExcludes(s.nodes)...)
-	if slices.ContainsFunc(plan.Stages, func(s Stage) bool { return len(s.Island) > len(s.Seats) }) {
+	if slices.ContainsFunc(plan.Stages, func(s Stage) bool { return len(s.Island) > len(s.Assignments) }) {
 		plan.Notes = append(plan.Notes, "this plan shares weights over the machines of an island: give each of their agents the label island=NAME (agent.labels), so that a deployment may do the same")
 	}
 	plan.InputDigest = s.problem.Digest()
 	plan.Single = s.bestOnOneNode()
 	plan.Unused = s.unused(plan)
-	plan.Narrowed = s.problem.narrowed()
+	plan.SplitsRestricted = s.problem.narrowed()
 }
 
 // bestOnOneNode returns the best plan on one node, ignoring pins.
@@ -440,7 +440,7 @@ func (s *solver) unused(plan *Plan) []Unused {
 		case r.Kind != "":
 		case plan.Forced:
 			r = Reason{ReasonPinned, "the pins give it no blocks"}
-			if plan.ByHand {
+			if plan.ManuallyAllocated {
 				r.Detail = "the allocation keeps to another node"
 			}
 		case s.limited:
@@ -506,7 +506,7 @@ func (s *solver) losses(plan *Plan) ([]Loss, error) {
 		l := Loss{Node: id, Name: s.nodes[at].Label()}
 		if plan.Forced {
 			l.Why = plan.heldBy(id) + " pinned to it"
-			if plan.ByHand {
+			if plan.ManuallyAllocated {
 				l.Why = "the allocation names it"
 			}
 			out = append(out, l)
@@ -536,7 +536,7 @@ func (f *searchSpace) equivalenceKey(i int) string {
 	n := &f.nodes[i]
 	rack, racked := f.rackOf(i)
 	island, fabric := f.islands[i]
-	return fmt.Sprint(f.keys[i], n.Link, n.HasClient, n.Lend, n.Load, n.Member, n.Cards, n.ShardRAM, rack, racked, island, fabric)
+	return fmt.Sprint(f.keys[i], n.Link, n.HasClient, n.Lend, n.Load, n.Member, n.AllowsPerDevice, n.ShardRAM, rack, racked, island, fabric)
 }
 
 // heldBy names the blocks of a node's stages, as in "blocks 0-3 are".

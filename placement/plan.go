@@ -10,26 +10,26 @@ import (
 
 // Plan is the solver's result: the stages of one deployment and their forecast.
 type Plan struct {
-	Label       string      `json:"label"` // "deployment flux"
-	Objective   string      `json:"objective"`
-	Weights     Bytes       `json:"weight_bytes"` // size of the whole model in its stored format
-	Stages      []Stage     `json:"stages"`       // of all pipelines, in order
-	Pipelines   []Pipeline  `json:"pipelines"`
-	StepSeconds float64     `json:"step_seconds"` // value of the objective, such as S for latency
-	Parts       Parts       `json:"parts"`        // breakdown of StepSeconds
-	Band        Band        `json:"band"`         // range of StepSeconds
-	Bands       PartBands   `json:"bands"`        // ranges of Parts and LoadSeconds
-	Pair        Pair        `json:"pair"`         // forecast for a step with guidance
-	LoadSeconds float64     `json:"load_seconds"` // until the slowest stage has read its weights; 0 if a rate is unknown
-	Certificate Certificate `json:"certificate"`
-	Single      Single      `json:"single_host"` // the best plan on one node
-	Unused      []Unused    `json:"unused,omitempty"`
-	IfLost      []Loss      `json:"if_lost,omitempty"`
-	Notes       []string    `json:"notes,omitempty"`
-	InputDigest string      `json:"input_digest"`      // see [Problem.Digest]
-	Forced      bool        `json:"forced,omitempty"`  // pins or an allocation dictated the stages
-	ByHand      bool        `json:"by_hand,omitempty"` // an allocation dictated the stages
-	Narrowed    bool        `json:"-"`                 // constraints ruled out some ways to split the model
+	Label             string      `json:"label"` // "deployment flux"
+	Objective         string      `json:"objective"`
+	Weights           Bytes       `json:"weight_bytes"` // size of the whole model in its stored format
+	Stages            []Stage     `json:"stages"`       // of all pipelines, in order
+	Pipelines         []Pipeline  `json:"pipelines"`
+	StepSeconds       float64     `json:"step_seconds"` // value of the objective, such as S for latency
+	Parts             Parts       `json:"parts"`        // breakdown of StepSeconds
+	Band              Band        `json:"band"`         // range of StepSeconds
+	Bands             PartBands   `json:"bands"`        // ranges of Parts and LoadSeconds
+	Pair              Pair        `json:"pair"`         // forecast for a step with guidance
+	LoadSeconds       float64     `json:"load_seconds"` // until the slowest stage has read its weights; 0 if a rate is unknown
+	Certificate       Certificate `json:"certificate"`
+	Single            Single      `json:"single_host"` // the best plan on one node
+	Unused            []Unused    `json:"unused,omitempty"`
+	IfLost            []Loss      `json:"if_lost,omitempty"`
+	Notes             []string    `json:"notes,omitempty"`
+	InputDigest       string      `json:"input_digest"`      // see [Problem.Digest]
+	Forced            bool        `json:"forced,omitempty"`  // pins or an allocation dictated the stages
+	ManuallyAllocated bool        `json:"by_hand,omitempty"` // an allocation dictated the stages
+	SplitsRestricted  bool        `json:"-"`                 // constraints ruled out some ways to split the model
 
 	StateBits int `json:"state_bits,omitempty"` // of a model with a [CodedState]
 }
@@ -93,42 +93,42 @@ type Stage struct {
 	Island   []NodeID `json:"island,omitempty"` // nodes of a multi-node tensor-parallel group
 	Degree   int      `json:"tensor_parallel"`  // size of the tensor-parallel group, or 1
 	// Shares has the fraction of the weights on each of Devices. If it is empty, the fractions are equal.
-	Shares []float64 `json:"shares,omitempty"`
-	Seats  []Seat    `json:"-"`           // Devices with their nodes, for an island that agents can run
-	Class  string    `json:"class"`       // numerics class
-	First  int       `json:"first_block"` // global index
-	Blocks int       `json:"blocks"`
-	Runs   []int     `json:"runs"` // number of blocks of each run; the sum is Blocks
-	Head   bool      `json:"head,omitempty"`
-	Tail   bool      `json:"tail,omitempty"`
-	Slots  int       `json:"slots"` // staging buffers for dequantisation
-	Ring   int       `json:"ring"`  // staging buffers for offloaded blocks
-	Tiers  []Tier    `json:"tiers"`
-	// Rest lists the offloaded blocks. Whole is false if the tiers have enough bytes for them, but cannot hold
+	Shares      []float64          `json:"shares,omitempty"`
+	Assignments []DeviceAssignment `json:"-"`           // Devices with their nodes, for an island that agents can run
+	Class       string             `json:"class"`       // numerics class
+	First       int                `json:"first_block"` // global index
+	Blocks      int                `json:"blocks"`
+	Runs        []int              `json:"runs"` // number of blocks of each run; the sum is Blocks
+	Head        bool               `json:"head,omitempty"`
+	Tail        bool               `json:"tail,omitempty"`
+	Slots       int                `json:"slots"` // staging buffers for dequantisation
+	Ring        int                `json:"ring"`  // staging buffers for offloaded blocks
+	Tiers       []Tier             `json:"tiers"`
+	// Offloaded lists the offloaded blocks. FitsWholeBlocks is false if the tiers have enough bytes for them, but cannot hold
 	// them as whole blocks.
-	Rest      []Resting `json:"-"`
-	Whole     bool      `json:"-"`
-	Weights   Bytes     `json:"weight_bytes"`         // resident on each device, as stored
-	Peak      Bytes     `json:"peak_bytes"`           // weights, staging buffers and scratch of each device, without its reserve
-	PeakBand  [2]Bytes  `json:"peak_band_bytes"`      // low and high
-	Available Bytes     `json:"available_bytes"`      // allocatable memory minus the reserve
-	Compute   float64   `json:"compute_seconds"`      // per forward
-	Expansion float64   `json:"streaming_seconds"`    // dequantisation per forward that compute does not hide
-	Stream    float64   `json:"stream_seconds"`       // copies of offloaded weights per forward, hidden or not
-	Stall     float64   `json:"stall_seconds"`        // the part of Stream that compute does not hide
-	Hop       float64   `json:"hop_seconds"`          // transfer to the next stage, or from the last stage to the endpoint
-	Load      float64   `json:"load_seconds"`         // 0 if the node's load rate is unknown
-	Spread    float64   `json:"relative_uncertainty"` // of the compute time
-	Published bool      `json:"published,omitempty"`  // the forecast uses published rates instead of measured ones
+	Offloaded         []OffloadedRange `json:"-"`
+	FitsWholeBlocks   bool             `json:"-"`
+	Weights           Bytes            `json:"weight_bytes"`         // resident on each device, as stored
+	Peak              Bytes            `json:"peak_bytes"`           // weights, staging buffers and scratch of each device, without its reserve
+	PeakBand          [2]Bytes         `json:"peak_band_bytes"`      // low and high
+	Available         Bytes            `json:"available_bytes"`      // allocatable memory minus the reserve
+	Compute           float64          `json:"compute_seconds"`      // per forward
+	DequantiseSeconds float64          `json:"streaming_seconds"`    // dequantisation per forward that compute does not hide
+	Stream            float64          `json:"stream_seconds"`       // copies of offloaded weights per forward, hidden or not
+	Stall             float64          `json:"stall_seconds"`        // the part of Stream that compute does not hide
+	Hop               float64          `json:"hop_seconds"`          // transfer to the next stage, or from the last stage to the endpoint
+	Load              float64          `json:"load_seconds"`         // 0 if the node's load rate is unknown
+	Spread            float64          `json:"relative_uncertainty"` // of the compute time
+	Published         bool             `json:"published,omitempty"`  // the forecast uses published rates instead of measured ones
 
 	// Members are the devices of a sequence-parallel group, on one node or several. The first is the stage's own
 	// device and the leader: it runs the head and the tail, and communicates with the endpoint and other stages.
 	// Members is empty for all other stages.
-	Members  []Member `json:"members,omitempty"`
-	Split    Split    `json:"split,omitempty"`    // SplitTokens if there are members
-	Exchange Exchange `json:"exchange,omitempty"` // the members' collective
-	KV       string   `json:"kv,omitempty"`       // format of K and V in the exchange: int8, or empty for unquantised
-	Wire     Wire     `json:"wire,omitzero"`      // bandwidth that the exchange needs
+	Members      []Member     `json:"members,omitempty"`
+	Split        Split        `json:"split,omitempty"`    // SplitTokens if there are members
+	Exchange     Exchange     `json:"exchange,omitempty"` // the members' collective
+	KV           string       `json:"kv,omitempty"`       // format of K and V in the exchange: int8, or empty for unquantised
+	ExchangeLink ExchangeLink `json:"wire,omitzero"`      // bandwidth that the exchange needs
 }
 
 // Parts is the breakdown of a time, in seconds.
@@ -196,9 +196,9 @@ func (l Loss) String() string {
 	}
 }
 
-// SameCut reports whether both plans put the same blocks on the same devices, in the same order and with the same
+// SamePartition reports whether both plans put the same blocks on the same devices, in the same order and with the same
 // staging slots. Changing from one to the other then moves no weights.
-func (p *Plan) SameCut(o *Plan) bool {
+func (p *Plan) SamePartition(o *Plan) bool {
 	if p == nil || o == nil {
 		return p == o
 	}

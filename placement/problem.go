@@ -90,7 +90,7 @@ type Constraints struct {
 	Split        Split    // empty means SplitLayers
 	Exchange     Exchange // collective of sequence parallelism; empty allows both rows and heads
 	KV           string   // KVInt8 quantises K and V between machines; empty leaves them unchanged
-	SameRows     bool     // forbid groups whose output is not bit-identical to one device's
+	BitIdentical bool     // forbid groups whose output is not bit-identical to one device's
 	Allocation   *Allocation
 }
 

@@ -130,7 +130,7 @@ func TestMoreIsNeverWorse(t *testing.T) {
 			"rate":           edit(p, nil, func(d *Device) { eachRate(d, func(r *Rate) { r.Linear *= by }) }),
 			"attention":      edit(p, nil, func(d *Device) { eachRate(d, func(r *Rate) { r.Attention *= by }) }),
 			"bandwidth":      edit(p, nil, func(d *Device) { d.Memory *= by }),
-			"expansion":      edit(p, nil, func(d *Device) { d.Expansion *= by }),
+			"expansion":      edit(p, nil, func(d *Device) { d.DequantiseRate *= by }),
 			"host to device": edit(p, nil, func(d *Device) { d.HostToDevice *= by }),
 			"peer":           edit(p, nil, func(d *Device) { d.Peer *= by }),
 			"overlap":        edit(p, nil, func(d *Device) { d.Overlap = true }),
@@ -163,7 +163,7 @@ func TestTimesScale(t *testing.T) {
 			n.HostBus *= k
 		}, func(d *Device) {
 			eachRate(d, func(r *Rate) { r.Linear, r.Attention = r.Linear*k, r.Attention*k })
-			d.Expansion *= k
+			d.DequantiseRate *= k
 			d.Memory *= k
 			d.HostToDevice *= k
 			d.Peer *= k
@@ -261,7 +261,7 @@ func TestPlanHoldsTogether(t *testing.T) {
 			t.Fatalf("certificate %+v of %g", c, plan.StepSeconds)
 		}
 		again, err := Reprice(p, plan.Stages)
-		if err != nil || !near(again.StepSeconds, plan.StepSeconds) || !again.SameCut(plan) {
+		if err != nil || !near(again.StepSeconds, plan.StepSeconds) || !again.SamePartition(plan) {
 			t.Fatalf("repriced %+v, %v; was %g", again, err, plan.StepSeconds)
 		}
 		if plan.Single.Fits && plan.Single.StepSeconds < plan.StepSeconds*(1-1e-9) {

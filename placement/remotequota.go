@@ -16,9 +16,9 @@ import (
 
 // remoteQuota is the RAM that a member of a sequence-parallel group may use on another node.
 type remoteQuota struct {
-	lender      int   // node index, or anyone for an unlimited quota on all nodes
-	bytes, room Bytes // the capacity and the limit for whole blocks, as in [source]
-	users       int   // members that read from the lender
+	lender       int   // node index, or anyone for an unlimited quota on all nodes
+	bytes, space Bytes // the capacity and the limit for whole blocks, as in [source]
+	users        int   // members that read from the lender
 }
 
 const anyone = -1
@@ -63,7 +63,7 @@ func (f *searchSpace) addRemoteTiers(e *engine, t *seqGroup, k int) {
 	}
 	in, _ := f.sharedLinks(t, k)
 	for _, c := range credits {
-		s := source{kind: TierRemote, where: "other nodes", capacity: c.bytes, room: c.room, rate: min(in.rate, t.devices[k].HostToDevice)}
+		s := source{kind: TierRemote, where: "other nodes", capacity: c.bytes, space: c.space, rate: min(in.rate, t.devices[k].HostToDevice)}
 		if c.lender != anyone {
 			n := &f.nodes[c.lender]
 			s.where, s.rate, s.users = n.Label(), min(s.rate, n.Link.BytesPerSecond/float64(c.users)), c.users
@@ -177,13 +177,13 @@ func (f *searchSpace) quotaLenders() (out []int) {
 // needsRemoteMemory reports whether node i, as a member, may have to stream more than fits in the tiers that
 // are as fast as remote memory.
 func (f *searchSpace) needsRemoteMemory(i int) bool {
-	var most Cost
+	var maximum Cost
 	for _, r := range f.model.Runs {
-		most = most.joined(r.Block, true)
+		maximum = maximum.joined(r.Block, true)
 	}
 	ends := f.model.Head.joined(f.model.Tail, true)
-	held := 2 * keptBlocks * (most.KeyValue + 2*most.Query) // more than [seqGroup.exchangeBytes] of any group
-	need := f.model.Weights() + 2*most.Weights + max(most.Staging, ends.Staging) + Bytes(f.problem.Constraints.inFlight())*max(most.Scratch+held, ends.Scratch)
+	held := 2 * bufferedBlocks * (maximum.KeyValue + 2*maximum.Query) // more than [seqGroup.exchangeBytes] of any group
+	need := f.model.Weights() + 2*maximum.Weights + max(maximum.Staging, ends.Staging) + Bytes(f.problem.Constraints.inFlight())*max(maximum.Scratch+held, ends.Scratch)
 	return slices.ContainsFunc(f.nodes[i].computing(f.model), func(d *Device) bool {
 		e, rate := f.singleDevice(i, d), min(f.nodes[i].Link.BytesPerSecond, d.HostToDevice)
 		left := need - e.available
@@ -332,7 +332,7 @@ func splitSpareMemory(credits map[int][]remoteQuota, has []Bytes) {
 		for k := range all {
 			c := &all[k]
 			c.users = users[c.lender]
-			c.room = c.bytes + left[c.lender]/Bytes(c.users)
+			c.space = c.bytes + left[c.lender]/Bytes(c.users)
 		}
 	}
 }

@@ -34,7 +34,7 @@ func (p Problem) Digest() string {
 	if c.allowsSeqParallel() || c.requiresTensorParallel() {
 		d.add("split", string(c.Split), string(c.Exchange))
 	}
-	if c.SameRows {
+	if c.BitIdentical {
 		d.add("same rows")
 	}
 	if c.KV != "" {
@@ -67,8 +67,8 @@ func (c Constraints) fit() string { return cmp.Or(string(c.Fit), string(FitFallb
 func (d digester) model(m Model) {
 	d.add(m.Name, string(m.ComputeDType), string(m.StoredDType))
 	d.ints(int64(m.Vec), int64(m.Input), int64(m.Output), int64(len(m.Runs)), int64(m.Heads))
-	if m.Lesser > 0 {
-		d.floats(m.Lesser)
+	if m.MinorTokenFraction > 0 {
+		d.floats(m.MinorTokenFraction)
 	}
 	if m.MinStep > 0 {
 		d.add("min step")
@@ -135,7 +135,7 @@ func (d digester) floats(values ...float64) {
 }
 
 func (d digester) cost(c Cost) {
-	d.ints(int64(c.Weights), int64(c.Staging), int64(c.Expansion), int64(c.Elementwise), int64(c.Scratch), int64(c.Collective))
+	d.ints(int64(c.Weights), int64(c.Staging), int64(c.DequantiseBytes), int64(c.Elementwise), int64(c.Scratch), int64(c.Collective))
 	d.floats(c.Linear, c.Attention)
 	if c.KeyValue > 0 {
 		d.ints(int64(c.Query), int64(c.KeyValue))
@@ -157,9 +157,9 @@ func (d digester) cost(c Cost) {
 		d.add("cache")
 		d.ints(int64(c.Cache))
 	}
-	if c.Spare > 0 {
+	if c.MinorWeights > 0 {
 		d.add("spare")
-		d.ints(int64(c.Spare))
+		d.ints(int64(c.MinorWeights))
 	}
 }
 
@@ -181,31 +181,31 @@ func (d digester) node(n Node) {
 	if n.HasClient {
 		d.add("client")
 	}
-	if n.Cards {
+	if n.AllowsPerDevice {
 		d.add("cards")
 	}
 	if n.ShardRAM > 0 {
 		d.add("shard RAM")
 		d.ints(int64(n.ShardRAM))
 	}
-	if n.Ranks != RanksAlike {
+	if n.Ranks != RanksIdentical {
 		d.add("ranks", string(n.Ranks))
 	}
 	d.ints(int64(len(n.Devices)))
 	for _, v := range n.Devices {
 		d.add(v.ID, string(v.Kind), strconv.FormatBool(v.Overlap), v.Model, v.Class, string(v.Source))
-		if v.InRAM {
+		if v.UnifiedMemory {
 			d.add("in RAM")
 		}
-		if v.InCodes {
+		if v.MultipliesQuantised {
 			d.add("in codes")
 		}
-		if v.AnyRows {
+		if v.BatchInvariant {
 			d.add("any rows")
 		}
 		d.floats(v.HostToDevice, v.Peer, v.Spread)
 		d.ints(int64(v.Allocatable), int64(v.Reserve), int64(len(v.Rates)))
-		d.floats(v.Expansion, v.Memory)
+		d.floats(v.DequantiseRate, v.Memory)
 		rates := slices.Clone(v.Rates)
 		slices.SortStableFunc(rates, func(a, b Rate) int { return cmp.Or(cmp.Compare(a.DType, b.DType), cmp.Compare(a.Tokens, b.Tokens)) })
 		for _, r := range rates {
@@ -218,14 +218,14 @@ func (d digester) node(n Node) {
 // Equal reports whether both problems have the same inputs.
 func (p Problem) Equal(o Problem) bool { return p.Digest() == o.Digest() }
 
-// CutError reports why given stages are not a valid plan for a problem.
-type CutError struct{ Problem string }
+// PartitionError reports why given stages are not a valid plan for a problem.
+type PartitionError struct{ Problem string }
 
-func (e *CutError) Error() string { return "cut: " + e.Problem }
+func (e *PartitionError) Error() string { return "cut: " + e.Problem }
 
 // Reprice forecasts existing stages under new inputs, without searching. It keeps each stage's pipeline, node,
-// devices and blocks, and honours the constraints. It returns the errors of [Place], *[CutError] and
-// *[MisfitError].
+// devices and blocks, and honours the constraints. It returns the errors of [Place], *[PartitionError] and
+// *[StageTooLargeError].
 func Reprice(p Problem, stages []Stage) (*Plan, error) {
 	plan, err := repriceStages(p, stages)
 	if err == nil {
@@ -275,7 +275,7 @@ func (s *solver) repriceMany(pipes map[int][]Stage) (*Plan, error) {
 		}
 		p, misfit := s.space.price(s.space.partsOf(stages))
 		if misfit != nil {
-			return nil, &MisfitError{Label: s.problem.label(), Stage: *misfit}
+			return nil, &StageTooLargeError{Label: s.problem.label(), Stage: *misfit}
 		}
 		list = append(list, p)
 	}
@@ -346,15 +346,15 @@ func (p Problem) checkCut(nodes []Node, f *searchSpace, stages []Stage) error {
 		again := k > 0 && stages[k-1].Node == s.Node && len(s.Island) == 0
 		switch {
 		case i < 0:
-			return &CutError{fmt.Sprintf("node %q is gone", s.Node)}
+			return &PartitionError{fmt.Sprintf("node %q is gone", s.Node)}
 		case f.barred[i].Kind != "" && f.barred[i].Kind != ReasonMemory:
-			return &CutError{fmt.Sprintf("node %q cannot be used: %s", s.Node, f.barred[i])}
+			return &PartitionError{fmt.Sprintf("node %q cannot be used: %s", s.Node, f.barred[i])}
 		case seen[s.Node] && !again:
-			return &CutError{fmt.Sprintf("node %q has two stages", s.Node)}
+			return &PartitionError{fmt.Sprintf("node %q has two stages", s.Node)}
 		case s.Blocks < 1 || s.Blocks > m.Blocks()-at:
-			return &CutError{fmt.Sprintf("the stage on %q has %d blocks at %d of %d", s.Node, s.Blocks, at, m.Blocks())}
+			return &PartitionError{fmt.Sprintf("the stage on %q has %d blocks at %d of %d", s.Node, s.Blocks, at, m.Blocks())}
 		case s.First != at:
-			return &CutError{fmt.Sprintf("the stage on %q begins at block %d, the one before ends at %d", s.Node, s.First, at)}
+			return &PartitionError{fmt.Sprintf("the stage on %q begins at block %d, the one before ends at %d", s.Node, s.First, at)}
 		}
 		if !again {
 			n := k + 1
@@ -362,22 +362,22 @@ func (p Problem) checkCut(nodes []Node, f *searchSpace, stages []Stage) error {
 				n++
 			}
 			if f.configOf(stages[k:n]) == nil {
-				return &CutError{fmt.Sprintf("node %q cannot run it: a device is gone or may not work with the others", s.Node)}
+				return &PartitionError{fmt.Sprintf("node %q cannot run it: a device is gone or may not work with the others", s.Node)}
 			}
 		}
 		for _, id := range s.nodes() {
 			if seen[id] && !again && len(s.Island) > 0 {
-				return &CutError{fmt.Sprintf("node %q has two stages", id)}
+				return &PartitionError{fmt.Sprintf("node %q has two stages", id)}
 			}
 			seen[id] = true
 		}
 		at += s.Blocks
 	}
 	if at != m.Blocks() {
-		return &CutError{fmt.Sprintf("it has %d blocks and model %s has %d", at, m.Name, m.Blocks())}
+		return &PartitionError{fmt.Sprintf("it has %d blocks and model %s has %d", at, m.Name, m.Blocks())}
 	}
 	if limit > 0 && len(seen) > limit {
-		return &CutError{fmt.Sprintf("it has %d stages and max nodes is %d", len(seen), limit)}
+		return &PartitionError{fmt.Sprintf("it has %d stages and max nodes is %d", len(seen), limit)}
 	}
 	if len(p.Constraints.Pins) == 0 {
 		return nil
@@ -387,7 +387,7 @@ func (p Problem) checkCut(nodes []Node, f *searchSpace, stages []Stage) error {
 		return err
 	}
 	if !slices.Equal(forced, cutsOf(nodes, m.folded(true), stages)) {
-		return &CutError{"the pins force another one"}
+		return &PartitionError{"the pins force another one"}
 	}
 	return nil
 }
@@ -439,7 +439,7 @@ func Decide(p Problem, current *Plan, gain float64, opt Options) (Decision, erro
 	if current == nil {
 		return Decision{Plan: best, Changed: true, Why: "first plan"}, nil
 	}
-	if best.SameCut(current) {
+	if best.SamePartition(current) {
 		return Decision{Plan: best, Why: "the same cut is still the best"}, nil
 	}
 	kept, err := Reprice(p, current.Stages)
@@ -450,7 +450,7 @@ func Decide(p Problem, current *Plan, gain float64, opt Options) (Decision, erro
 		why := fmt.Sprintf("%s instead of %s, a gain of more than %.0f%%", PerStep(best.StepSeconds), PerStep(kept.StepSeconds), 100*gain)
 		return Decision{Plan: best, Changed: true, Why: why}, nil
 	}
-	if !kept.SameCut(current) {
+	if !kept.SamePartition(current) {
 		return Decision{Plan: kept, Changed: true, Why: "the same blocks with another number of staging slots"}, nil
 	}
 	if err := completeKept(p, kept, best, opt); err != nil {
@@ -488,13 +488,13 @@ func completeKept(p Problem, kept, best *Plan, opt Options) error {
 	return err
 }
 
-// Infeasible reports whether an error of [Place] may end when nodes join or change. That is so if the model does
+// IsInfeasible reports whether an error of [Place] may end when nodes join or change. That is so if the model does
 // not fit, or a pinned node is missing or unusable.
-func Infeasible(err error) bool {
+func IsInfeasible(err error) bool {
 	var nowhere *InfeasibleError
-	var misfit *MisfitError
+	var misfit *StageTooLargeError
 	var unknown *UnknownNodeError
 	var pin *PinError
 	return errors.As(err, &nowhere) || errors.As(err, &misfit) || errors.As(err, &unknown) || errors.Is(err, ErrNoNodes) ||
-		(errors.As(err, &pin) && pin.Barred != "")
+		(errors.As(err, &pin) && pin.Unusable != "")
 }

@@ -16,7 +16,7 @@ type search struct {
 	auto    *automaton
 	units   []unit
 	classes []*class
-	most    int // maximum number of nodes, or 0 for no limit
+	maximum int // maximum number of nodes, or 0 for no limit
 	budget  *Budget
 
 	busiest float64 // the bottleneck limit for which the classes' costs were computed
@@ -68,8 +68,8 @@ func (e *TooLargeError) Error() string {
 	return fmt.Sprintf("placing over %d nodes with %d combinations of blocks and max nodes %d needs too much memory: exclude nodes or lower max nodes", e.Hosts, e.Cells, e.MaxNodes)
 }
 
-func newSearch(s shape, auto *automaton, units []unit, most int) (*search, error) {
-	q := &search{shape: s, auto: auto, units: units, most: most, layers: 1, busiest: math.NaN(), prices: map[float64]float64{}}
+func newSearch(s shape, auto *automaton, units []unit, maximum int) (*search, error) {
+	q := &search{shape: s, auto: auto, units: units, maximum: maximum, layers: 1, busiest: math.NaN(), prices: map[float64]float64{}}
 	sortUnits(units)
 	seen := map[*class]bool{}
 	hosts := 0
@@ -82,12 +82,12 @@ func newSearch(s shape, auto *automaton, units []unit, most int) (*search, error
 			}
 		}
 	}
-	if most > 0 && most < hosts {
-		q.layers = most + 1
+	if maximum > 0 && maximum < hosts {
+		q.layers = maximum + 1
 	}
 	q.order()
 	if q.layers*len(auto.sets)*s.cells() > maxStates {
-		return nil, &TooLargeError{hosts, s.cells(), most}
+		return nil, &TooLargeError{hosts, s.cells(), maximum}
 	}
 	return q, nil
 }
@@ -250,9 +250,9 @@ func (q *search) pruneParts(i int) {
 			q.offers[role][k] = q.offers[role][k][:0]
 		}
 		for x := 0; x <= q.shape.n1; x++ {
-			room := limit + r.price*float64(x)
+			space := limit + r.price*float64(x)
 			for y, t := range st.host.cost[role][x*w : x*w+st.host.top[role][x]+1] {
-				if x+y > 0 && t+others[x+y] <= room {
+				if x+y > 0 && t+others[x+y] <= space {
 					k := kindOf(x, y)
 					q.offers[role][k] = append(q.offers[role][k], offer{t, t - r.price*float64(x), int32(x), int32(y)})
 				}

@@ -14,9 +14,9 @@ import (
 // than the fastest group, so the search ends if that group holds the whole model. Otherwise it runs once for
 // each selection of groups that may still be better.
 
-// A group has leastTeam to maxGroupSize members. With up to fewKinds kinds of nodes, every composition is tried.
+// A group has minGroupSize to maxGroupSize members. With up to fewKinds kinds of nodes, every composition is tried.
 const (
-	leastTeam    = 2
+	minGroupSize = 2
 	maxGroupSize = 4
 	fewKinds     = 8
 )
@@ -72,23 +72,23 @@ func (f *searchSpace) findGroups() groupCandidates {
 	}
 	out.kinds = f.memberKinds()
 	out.exhaustive = len(out.kinds) <= fewKinds
-	most := maxGroupSize
+	maximum := maxGroupSize
 	if limit := f.problem.Constraints.MaxNodes; limit > 0 {
-		most = min(most, limit)
+		maximum = min(maximum, limit)
 	}
 	tried := map[[maxGroupSize + 1]int]bool{} // by size and kinds
 	var choose func(of, pool []int)
 	choose = func(of, pool []int) {
 		key := [maxGroupSize + 1]int{len(of)}
 		copy(key[1:], of)
-		if len(of) >= leastTeam && !tried[key] {
+		if len(of) >= minGroupSize && !tried[key] {
 			tried[key] = true
 			if t := f.cachedGroup(out.nodes(of, nil)); t != nil && t.worthy() && (forced || !f.leaderSuffices(t)) {
 				t.of = slices.Clone(of)
 				out.groups = append(out.groups, t)
 			}
 		}
-		if len(of) == most {
+		if len(of) == maximum {
 			return
 		}
 		for at, k := range pool {
@@ -142,9 +142,9 @@ func (f *searchSpace) listKindPools(kinds [][]int) [][]int {
 
 // leaderSuffices reports whether a group's leader is as fast without the other members.
 func (f *searchSpace) leaderSuffices(t *seqGroup) bool {
-	room := t.devices[0].available(f.problem.Constraints)
+	space := t.devices[0].available(f.problem.Constraints)
 	return slices.ContainsFunc(f.table(t.nodes[0], f.model.maxBoundary()).configs, func(w nodeConfig) bool {
-		if len(w.engines) > 1 || w.engines[0].available < room {
+		if len(w.engines) > 1 || w.engines[0].available < space {
 			return false
 		}
 		for r, alone := range w.engines[0].blocks(f.model) {

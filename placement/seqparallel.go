@@ -31,8 +31,8 @@ func tailChunks(class string) float64 {
 	return 1
 }
 
-// keptBlocks is the number of blocks for which a member has exchange buffers.
-const keptBlocks = 2
+// bufferedBlocks is the number of blocks for which a member has exchange buffers.
+const bufferedBlocks = 2
 
 // exchangeBytes returns a member's buffers for one block: K and V of all tokens or, with the Ulysses-style
 // all-to-all, also Q and the attention output.
@@ -44,13 +44,13 @@ func (t *seqGroup) exchangeBytes(c Cost) Bytes {
 	if t.kvFraction > 0 && t.devices[0].Kind == KindCPU { // a GPU keeps the quantised copy in host memory
 		held += held / 8 * 5
 	}
-	return keptBlocks * held
+	return bufferedBlocks * held
 }
 
 // spares reports whether the leader has all tokens of the secondary streams, so that the other members can omit
 // their weights.
 func (t *seqGroup) spares(m Model) bool {
-	return !t.isSharded && m.Lesser > 0 && t.shares[0] >= m.Lesser
+	return !t.isSharded && m.MinorTokenFraction > 0 && t.shares[0] >= m.MinorTokenFraction
 }
 
 // line is a time or size that is linear in a member's share of the tokens.
@@ -116,8 +116,8 @@ func spanOf(lines []line, t float64) span {
 	return s
 }
 
-// mostTurns limits the iterations of [balanceShares], which usually needs only a few.
-const mostTurns = 100
+// maxIterations limits the iterations of [balanceShares], which usually needs only a few.
+const maxIterations = 100
 
 // balanceShares finds the token shares that minimise the time of the slowest member. It starts from a time that
 // is too short and raises it by the least that the deficit requires.
@@ -131,7 +131,7 @@ func balanceShares(members [][]line) []float64 {
 		}
 	}
 	spans := append(make([]span, 0, maxGroupSize), make([]span, len(members))...)
-	for range mostTurns {
+	for range maxIterations {
 		next, all := t, span{}
 		for i, lines := range members {
 			s := spanOf(lines, t)
@@ -252,8 +252,8 @@ func (t *seqGroup) carries(i int, of traffic) (in, out line) {
 	return of.allGatherBytes(len(t.nodes))
 }
 
-// mostLines is the maximum number of [seqGroup.lines] of a member.
-const mostLines = 7
+// maxLines is the maximum number of [seqGroup.lines] of a member.
+const maxLines = 7
 
 // lines appends the lower limits on member i's time for a block: computing, reading its weights, and each transfer
 // plus the compute time that cannot overlap with it.
@@ -280,12 +280,12 @@ func (t *seqGroup) block(c Cost) float64 {
 	if t.exchange == ExchangeState {
 		return t.codedBlock(c)
 	}
-	var room [mostLines]line
+	var space [maxLines]line
 	first, other, of := 0.0, 0.0, t.blockTraffic(trafficOf(c))
 	for i, share := range t.shares {
 		l := loadOf(c, t.devices[i], t.rates[i])
-		first = max(first, min(longest(t.lines(room[:0], i, l, of, 1), share), t.withRedundantKeys(l, share))) // no earlier block sends its K and V in chunks
-		other = max(other, longest(t.lines(room[:0], i, l, of, t.chunks), share))
+		first = max(first, min(longest(t.lines(space[:0], i, l, of, 1), share), t.withRedundantKeys(l, share))) // no earlier block sends its K and V in chunks
+		other = max(other, longest(t.lines(space[:0], i, l, of, t.chunks), share))
 	}
 	return other + max(first-other, 0)/t.count // The search takes the later blocks as a lower bound.
 }
@@ -406,17 +406,17 @@ func (f *searchSpace) newSeqGroup(nodes []int, by Exchange) *seqGroup {
 // allowsGroupClass reports whether a sequence-parallel group may have a numerics class.
 func (c Constraints) allowsGroupClass(class string) bool {
 	if IsShardClass(class) { // Its plan repeats its output, because the shares never change.
-		return !c.SameRows && c.Numerics != NumericsOne
+		return !c.BitIdentical && c.Numerics != NumericsOne
 	}
-	return !SharedRows(class) || !c.SameRows && c.Numerics != NumericsStable
+	return !IsSeqParallelClass(class) || !c.BitIdentical && c.Numerics != NumericsStable
 }
 
-// leastShare is the smallest share of the tokens that justifies a member's copy of the weights.
-const leastShare = 0.1
+// minShare is the smallest share of the tokens that justifies a member's copy of the weights.
+const minShare = 0.1
 
-func (t *seqGroup) worthy() bool { return slices.Min(t.shares) >= leastShare }
+func (t *seqGroup) worthy() bool { return slices.Min(t.shares) >= minShare }
 
-// beats reports whether t is better than o. It prefers a group whose members all have at least leastShare, and
+// beats reports whether t is better than o. It prefers a group whose members all have at least minShare, and
 // then the faster one.
 func (t *seqGroup) beats(o *seqGroup) bool {
 	if o == nil || t.worthy() != o.worthy() {
@@ -427,17 +427,17 @@ func (t *seqGroup) beats(o *seqGroup) bool {
 
 // attending returns the busiest member's attention time over all blocks.
 func (t *seqGroup) attending(m Model, loads []load) float64 {
-	most := 0.0
+	maximum := 0.0
 	for i, l := range loads {
-		most = max(most, t.part(i)*l.attention)
+		maximum = max(maximum, t.part(i)*l.attention)
 	}
-	return most * float64(m.Blocks())
+	return maximum * float64(m.Blocks())
 }
 
 // partitionTokens divides the tokens among the members. It returns the seconds of the mean block, which is a
 // lower bound on the mean over all blocks.
 func (t *seqGroup) partitionTokens(loads []load, of traffic) (last float64) {
-	lines, all := make([][]line, 0, maxGroupSize), make([]line, 0, maxGroupSize*mostLines)
+	lines, all := make([][]line, 0, maxGroupSize), make([]line, 0, maxGroupSize*maxLines)
 	for i, l := range loads {
 		from := len(all)
 		all = t.lines(all, i, l, of, t.chunks)
@@ -466,7 +466,7 @@ func (t *seqGroup) time(m Model) {
 // chooseLeader moves to the front the node on which head, tail and the endpoint's hops take the least time.
 func (f *searchSpace) chooseLeader(nodes []int) []int {
 	nodes = slices.Sorted(slices.Values(nodes))
-	least, lead := math.Inf(1), 0
+	minimum, lead := math.Inf(1), 0
 	for k, i := range nodes {
 		d, _ := f.memberDevice(i, len(nodes))
 		if d == nil {
@@ -474,8 +474,8 @@ func (f *searchSpace) chooseLeader(nodes []int) []int {
 		}
 		rate, _ := d.rate(f.model.ComputeDType, f.model.Tokens)
 		a, b := partSeconds(f.model.Head, d, rate), partSeconds(f.model.Tail, d, rate)
-		if t := a.compute + a.expansion + b.compute + b.expansion + endpointHops(f.model, f.endpointLinks[i], first|last); t < least {
-			least, lead = t, k
+		if t := a.compute + a.expansion + b.compute + b.expansion + endpointHops(f.model, f.endpointLinks[i], first|last); t < minimum {
+			minimum, lead = t, k
 		}
 	}
 	first := nodes[lead]
@@ -493,7 +493,7 @@ func (f *searchSpace) groupEngine(t *seqGroup) *engine {
 			s.compute = t.block(c)
 			s.scratch += t.exchangeBytes(c)
 			if k > 0 && t.spares(m) {
-				s.weights -= c.Spare
+				s.weights -= c.MinorWeights
 			}
 		}
 		for r := range m.Runs {
@@ -529,15 +529,15 @@ func sharedClass(devices []*Device, compute DType) string {
 	var all []string
 	alike := true
 	for _, d := range devices {
-		all, alike = append(all, d.NumericsClass(compute, 1)), alike && d.AnyRows
+		all, alike = append(all, d.NumericsClass(compute, 1)), alike && d.BatchInvariant
 	}
-	return SharedClass(all, alike)
+	return SeqParallelClass(all, alike)
 }
 
-// SharedClass returns the numerics class of a sequence-parallel group, given the classes of its members. It is the
+// SeqParallelClass returns the numerics class of a sequence-parallel group, given the classes of its members. It is the
 // class of one device if all members have that class and are batch-invariant. alike declares that they are, and
 // the native engine always is.
-func SharedClass(members []string, alike bool) string {
+func SeqParallelClass(members []string, alike bool) string {
 	all := slices.Sorted(slices.Values(members))
 	all = slices.Compact(all)
 	if len(all) == 1 && (alike || strings.HasPrefix(all[0], exact)) {
@@ -546,9 +546,9 @@ func SharedClass(members []string, alike bool) string {
 	return fmt.Sprintf("%s%s%d", strings.Join(all, "+"), sharedSuffix, len(members))
 }
 
-// SharedRows reports whether a numerics class is that of a sequence-parallel group whose output is not
+// IsSeqParallelClass reports whether a numerics class is that of a sequence-parallel group whose output is not
 // bit-identical to one device's.
-func SharedRows(class string) bool { return strings.Contains(class, sharedSuffix) }
+func IsSeqParallelClass(class string) bool { return strings.Contains(class, sharedSuffix) }
 
 // sharedSuffix marks the class of a sequence-parallel group that is not batch-invariant.
 const sharedSuffix = "/tokens"
@@ -613,11 +613,11 @@ func (f *searchSpace) port(i int, others []int) port {
 func (f *searchSpace) memberDevice(i, n int) (*Device, Rate) {
 	var best *Device
 	var rate Rate
-	least := math.Inf(1)
+	minimum := math.Inf(1)
 	for _, d := range f.nodes[i].computing(f.model) {
 		r, _ := d.rate(f.model.ComputeDType, f.model.Tokens/float64(n))
-		if t := f.mean(d, r).compute; t < least {
-			best, rate, least = d, r, t
+		if t := f.mean(d, r).compute; t < minimum {
+			best, rate, minimum = d, r, t
 		}
 	}
 	return best, rate

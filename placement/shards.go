@@ -76,7 +76,7 @@ func (s *solver) withShards(best *candidate) *candidate {
 // the buffers for all tokens.
 func (f *searchSpace) shardCompositions() (out [][]int) {
 	available := func(i int) Bytes {
-		if d, _ := f.memberDevice(i, leastTeam); d != nil {
+		if d, _ := f.memberDevice(i, minGroupSize); d != nil {
 			return d.available(f.problem.Constraints)
 		}
 		return 0
@@ -85,13 +85,13 @@ func (f *searchSpace) shardCompositions() (out [][]int) {
 	slices.SortStableFunc(nodes, func(a, b int) int { return cmp.Compare(available(b), available(a)) })
 	nodes = nodes[:min(len(nodes), maxShardCandidates)]
 	unsharded := f.workingMemory() + f.gatheredKVBytes() + f.minWeights()
-	most := min(maxGroupSize, cmp.Or(f.problem.Constraints.MaxNodes, maxGroupSize))
+	maximum := min(maxGroupSize, cmp.Or(f.problem.Constraints.MaxNodes, maxGroupSize))
 	var choose func(chosen []int, from int)
 	choose = func(chosen []int, from int) {
-		if len(chosen) >= leastTeam && available(chosen[len(chosen)-1]) < unsharded {
+		if len(chosen) >= minGroupSize && available(chosen[len(chosen)-1]) < unsharded {
 			out = append(out, chosen)
 		}
-		for k := from; k < len(nodes) && len(chosen) < most; k++ {
+		for k := from; k < len(nodes) && len(chosen) < maximum; k++ {
 			choose(append(slices.Clone(chosen), nodes[k]), k+1)
 		}
 	}
@@ -167,7 +167,7 @@ func (f *searchSpace) shardAdvice() (advice []string) {
 	fits := func(p Problem) bool { return newSolver(p).withShards(nil) != nil }
 	inexact := f.problem
 	// A coordinator requires the exchange of rows from devices whose results change when they divide the heads.
-	inexact.Constraints.Numerics, inexact.Constraints.SameRows, inexact.Constraints.Exchange = NumericsTokens, false, ""
+	inexact.Constraints.Numerics, inexact.Constraints.BitIdentical, inexact.Constraints.Exchange = NumericsTokens, false, ""
 	if c := f.problem.Constraints; f.model.Shards != (ShardCost{}) && (c.Numerics == NumericsStable || c.Numerics == NumericsOne) && !fits(f.problem) && fits(inexact) {
 		advice = append(advice, "let the GPUs divide the video although that changes it slightly (numerics tokens)")
 	}

@@ -12,11 +12,11 @@ import (
 // Ranks selects which devices of a node may form a tensor-parallel group.
 type Ranks string
 
-// The policies. With RanksAlike, the default for offline planning, a group's devices are identical except for
+// The policies. With RanksIdentical, the default for offline planning, a group's devices are identical except for
 // their memory. Agents also group different devices, with shares in proportion to their speed.
 const (
-	RanksAlike Ranks = ""
-	RanksAny   Ranks = "any" // all of one numerics class
+	RanksIdentical Ranks = ""
+	RanksAny       Ranks = "any" // any devices of one numerics class
 )
 
 // level is the largest ratio of speeds at which devices still get equal shares. Halves compute more efficiently
@@ -33,14 +33,14 @@ const exact = "native/"
 // device's.
 const rankSuffix = "/tp"
 
-// SharedColumns reports whether a numerics class is that of a tensor-parallel group whose output is not
+// IsTensorParallelClass reports whether a numerics class is that of a tensor-parallel group whose output is not
 // bit-identical to one device's.
-func SharedColumns(class string) bool { return strings.Contains(class, rankSuffix) }
+func IsTensorParallelClass(class string) bool { return strings.Contains(class, rankSuffix) }
 
 // allowsClass reports whether devices may compute in a numerics class. A tensor-parallel class that is not
 // bit-identical to one device must be requested.
 func (c Constraints) allowsClass(class string) bool {
-	return !SharedColumns(class) || !c.SameRows && (!c.avoidsInexactRanks() || c.requiresTensorParallel())
+	return !IsTensorParallelClass(class) || !c.BitIdentical && (!c.avoidsInexactRanks() || c.requiresTensorParallel())
 }
 
 // avoidsInexactRanks reports whether the numerics allow tensor parallelism that changes the output only on request.
@@ -55,7 +55,7 @@ func (f *searchSpace) agentTensorGroups(i int, devices []*Device) (out []nodeCon
 	classes := map[string][]*Device{}
 	var names []string
 	for _, d := range devices {
-		if d.Kind != KindGPU || d.InRAM || !(d.Peer > 0) {
+		if d.Kind != KindGPU || d.UnifiedMemory || !(d.Peer > 0) {
 			continue
 		}
 		class := d.NumericsClass(f.model.ComputeDType, 1)
@@ -100,7 +100,7 @@ func (f *searchSpace) rankGroup(i int, n *Node, devices []*Device, speed map[*De
 	e, ram := f.bySpeed(members, devices[0], speed, link), n.ramSource(members[0], g)
 	ram.rate = 0
 	for k, d := range members {
-		if s, part := n.ramSource(d, g), e.shares[k]*float64(g); d.Kind == KindGPU && !d.InRAM {
+		if s, part := n.ramSource(d, g), e.shares[k]*float64(g); d.Kind == KindGPU && !d.UnifiedMemory {
 			if k == 0 || s.rate/part < ram.rate {
 				ram.rate = s.rate / part
 			}

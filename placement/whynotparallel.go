@@ -11,9 +11,9 @@ import (
 	"strings"
 )
 
-// Unshared explains why no sequence-parallel or tensor-parallel group forms although the problem's split asks
+// WhyNotParallel explains why no sequence-parallel or tensor-parallel group forms although the problem's split asks
 // for one, and suggests remedies. It applies to problems that fit when split by layers.
-func Unshared(p Problem) string {
+func WhyNotParallel(p Problem) string {
 	why, advice := unshared(p)
 	return strings.Join(append([]string{why}, advice...), "; ")
 }
@@ -23,9 +23,9 @@ func unshared(p Problem) (why string, advice []string) {
 	if p.Model.cacheBytes() > 0 {
 		return "a causal model can only be split by layers", nil
 	}
-	f, teams := groupCandidatesOf(p)
+	f, groups := groupCandidatesOf(p)
 	if c.requiresTensorParallel() {
-		if c.SameRows && slices.ContainsFunc(f.candidateNodes(), f.ranksDiffer) {
+		if c.BitIdentical && slices.ContainsFunc(f.candidateNodes(), f.ranksDiffer) {
 			return "these devices give other bits than one of them when they share weights", []string{"allow that (numerics stable)"}
 		}
 		return f.whyNoTensorParallel(f.candidateNodes()), nil
@@ -33,7 +33,7 @@ func unshared(p Problem) (why string, advice []string) {
 	var able, members []string
 	kinds, kernels := map[DeviceKind]bool{}, map[string]string{}
 	for _, i := range f.usableNodes() {
-		d, _ := f.memberDevice(i, leastTeam)
+		d, _ := f.memberDevice(i, minGroupSize)
 		if d == nil {
 			continue
 		}
@@ -50,13 +50,13 @@ func unshared(p Problem) (why string, advice []string) {
 		return "this model's blocks cannot be divided by tokens", nil
 	case c.MaxNodes == 1 && len(able) > 1:
 		return "sharing tokens takes 2 nodes and max nodes is 1", []string{"allow 2 nodes"}
-	case len(able) < leastTeam:
+	case len(able) < minGroupSize:
 		return "sharing tokens takes two nodes that can run the model", nil
 	case len(members) == 0:
 		return "no node here can share tokens", nil
-	case len(members) < leastTeam:
+	case len(members) < minGroupSize:
 		return "only " + members[0] + " can share tokens", nil
-	case len(teams) > 0:
+	case len(groups) > 0:
 		advice = []string{"make a smaller picture or fewer frames"}
 		if c.Fit == FitStrict {
 			advice = []string{"let weights be streamed (fit fallback)"}
@@ -64,8 +64,8 @@ func unshared(p Problem) (why string, advice []string) {
 		return fmt.Sprintf("each node that shares tokens holds all weights and works with K and V of all tokens, %s, and there is no room for that", f.gatheredKVBytes()), advice
 	}
 	free := p
-	free.Constraints.Numerics, free.Constraints.SameRows = NumericsAny, false
-	if _, teams = groupCandidatesOf(free); len(teams) > 0 {
+	free.Constraints.Numerics, free.Constraints.BitIdentical = NumericsAny, false
+	if _, groups = groupCandidatesOf(free); len(groups) > 0 {
 		return "these devices would change the output by sharing tokens", []string{"allow that (numerics any)"}
 	}
 	if len(kinds) > 1 {
@@ -83,10 +83,10 @@ func (p Problem) narrowed() bool {
 	for _, n := range p.Nodes {
 		for _, d := range n.computing(p.Model) {
 			devices++
-			unsure = unsure || SharedColumns(d.NumericsClass(p.Model.ComputeDType, 2))
+			unsure = unsure || IsTensorParallelClass(d.NumericsClass(p.Model.ComputeDType, 2))
 		}
 	}
-	return devices > 1 && (c.MaxDegree > 0 || c.MaxNodes > 0 || unsure && (c.SameRows || c.avoidsInexactRanks()))
+	return devices > 1 && (c.MaxDegree > 0 || c.MaxNodes > 0 || unsure && (c.BitIdentical || c.avoidsInexactRanks()))
 }
 
 // groupCandidatesOf returns the candidate groups of a problem, whether or not the model fits them, and their
@@ -100,11 +100,11 @@ func groupCandidatesOf(p Problem) (*searchSpace, []*seqGroup) {
 }
 
 // gatheredKVBytes returns the bytes of K and V of all tokens that a member holds after the all-gather.
-func (f *searchSpace) gatheredKVBytes() (most Bytes) {
+func (f *searchSpace) gatheredKVBytes() (maximum Bytes) {
 	for _, r := range f.model.realRuns() {
-		most = max(most, keptBlocks*r.Block.KeyValue)
+		maximum = max(maximum, bufferedBlocks*r.Block.KeyValue)
 	}
-	return most
+	return maximum
 }
 
 // ranksDiffer reports whether node i has devices that could form a tensor-parallel group whose output differs from
@@ -112,7 +112,7 @@ func (f *searchSpace) gatheredKVBytes() (most Bytes) {
 func (f *searchSpace) ranksDiffer(i int) bool {
 	n := &f.nodes[i]
 	unsure := slices.DeleteFunc(n.computing(f.model), func(d *Device) bool {
-		return d.Kind != KindGPU || !(d.Peer > 0) || !SharedColumns(d.NumericsClass(f.model.ComputeDType, 2))
+		return d.Kind != KindGPU || !(d.Peer > 0) || !IsTensorParallelClass(d.NumericsClass(f.model.ComputeDType, 2))
 	})
 	return len(unsure) > 1
 }

@@ -23,7 +23,7 @@ func TestNeededRate(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			return p.Stages[0].Wire.Needs, p.Stages[0].Compute
+			return p.Stages[0].ExchangeLink.RequiredRate, p.Stages[0].Compute
 		}
 		_, free := place(1e11)
 		needs, _ := place(1.5e8) // where heads are dealt evenly

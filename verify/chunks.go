@@ -53,7 +53,7 @@ func (c *goldenCase) readVideo(m *graph.Model) (*video, error) {
 			return nil, fmt.Errorf("the case needs the tensors forward.%d.x [B,C,T,h,w] and forward.%[1]d.out", i)
 		}
 		delete(shapes, "out")
-		words, err := m.Words(shapes)
+		words, err := m.InferRequest(shapes)
 		if err != nil {
 			return nil, fmt.Errorf("forward %d: %w", i, err)
 		}

@@ -62,7 +62,7 @@ func compareWithoutConnectors(t *testing.T, layouts ...Layout) {
 	p := newPatchedModel(t, "ltx2/v23_i2v")
 	bare, _ := p.model.params.(ltx2.Model)
 	params := bare
-	params.Video, params.Audio = ltx2.Connector{Width: bare.Hidden, Heads: bare.Heads, Layers: 1}, ltx2.Connector{Width: bare.Sound, Heads: bare.Voices, Layers: 1}
+	params.Video, params.Audio = ltx2.Connector{Width: bare.Hidden, Heads: bare.Heads, Layers: 1}, ltx2.Connector{Width: bare.AudioHidden, Heads: bare.AudioHeads, Layers: 1}
 	file := writeWithRandomWeights(t, p, params.Build(arch.Options{}))
 	text := p.noise(p.at["B"]*rows*params.Traits().ConnectedWidth, 1)
 	forward := func(l Layout, m ltx2.Model, input string, tokens graph.Dims) []byte {

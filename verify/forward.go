@@ -212,7 +212,7 @@ func (v *verifier) pass(c *goldenCase, cp modelFile, m *graph.Model, at graph.Di
 		return err
 	}
 	t := tapCheck{c: c, pass: p, padding: cut, rows: in["rows"], seen: map[string]bool{}}
-	kept, err := v.once(graph.SpecialiseKept, cp, m, at, in, p.compute, t.see)
+	kept, err := v.once(graph.SpecialiseRetained, cp, m, at, in, p.compute, t.see)
 	if err != nil {
 		return err
 	}

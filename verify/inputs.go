@@ -86,7 +86,7 @@ func (c *goldenCase) inputs(m *graph.Model, given []string) (Tensors, graph.Dims
 		at["ref_method"] = method
 	}
 	for k, slot := range c.refSlots() {
-		at[arch.TextBehind(k)] = at["S_txt"] - slot
+		at[arch.TextAfterParam(k)] = at["S_txt"] - slot
 	}
 	return in, at, nil
 }
@@ -247,12 +247,12 @@ func (v *verifier) behind(c *goldenCase, t arch.Traits) error {
 		return err
 	}
 	cell := int(t.Latent.Pixels)
-	if t.Beside.Mask == nil || len(shape) != 4 || len(of) != 4 || len(mask) != cell*cell*len(image)/max(1, int(shape[1])) {
+	if t.Concat.Mask == nil || len(shape) != 4 || len(of) != 4 || len(mask) != cell*cell*len(image)/max(1, int(shape[1])) {
 		return fmt.Errorf("fill.image %v, fill.mask of %d values and in.x %v do not belong together", shape, len(mask), of)
 	}
 	n, h, w := int(shape[0]), int(shape[2]), int(shape[3])
-	t.Latent.In(n, image)
-	mask = t.Beside.Mask(mask, n, h, w)
+	t.Latent.FromVAE(n, image)
+	mask = t.Concat.Mask(mask, n, h, w)
 	var got, want []float32
 	for i := range n {
 		own, all := len(image)/n, len(x)/n

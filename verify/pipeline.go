@@ -170,7 +170,7 @@ type Tap func(name string, values []float32, raw []byte, d tensor.DType) error
 
 // Forward runs the model once on in, which holds every input of the graph, and
 // returns the output, row-major. tap may be nil; with one the program must be
-// of graph.SpecialiseKept.
+// of graph.SpecialiseRetained.
 func (pl *Pipeline) Forward(ctx context.Context, dims graph.Dims, in Tensors, tap Tap) (out []byte, err error) {
 	var conditioning engine.Buffer
 	runs := make([]run, 0, len(pl.stages))

@@ -148,7 +148,7 @@ func (s *sampler) sample(ctx context.Context, w way) (map[string][]float32, erro
 		if latent, err = s.values("in.latent"); err != nil {
 			return nil, err
 		}
-		s.traits.Latent.In(int(s.shape[0]), latent)
+		s.traits.Latent.FromVAE(int(s.shape[0]), latent)
 	}
 	cond, err := s.conditioning("cond")
 	if err != nil {
@@ -185,7 +185,7 @@ func (s *sampler) sample(ctx context.Context, w way) (map[string][]float32, erro
 		return nil, err
 	}
 	sampling.Finish(x, sigmas[len(sigmas)-1])
-	s.traits.Latent.Out(int(s.shape[0]), x)
+	s.traits.Latent.ToVAE(int(s.shape[0]), x)
 	got["samples"] = x
 	return got, nil
 }

@@ -91,7 +91,7 @@ func (c *contents) add(path string, e fs.DirEntry) {
 	case e.IsDir():
 		c.folders = append(c.folders, path)
 	case !e.Type().IsRegular():
-	case checkpoint.Named(path):
+	case checkpoint.IsCheckpointName(path):
 		if info, err := e.Info(); err == nil {
 			c.files = append(c.files, file{path, info.Size()})
 		}

@@ -176,7 +176,7 @@ func (x *index) findWithListed(name string) []file {
 // findMissed returns the paths of files that have exactly this name and are not in the index.
 func (x *index) findMissed(name string) (paths []string) {
 	relative := filepath.FromSlash(strings.ReplaceAll(name, `\`, "/"))
-	if !checkpoint.Named(name) || !filepath.IsLocal(relative) {
+	if !checkpoint.IsCheckpointName(name) || !filepath.IsLocal(relative) {
 		return nil
 	}
 	for _, base := range x.bases {

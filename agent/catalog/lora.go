@@ -26,7 +26,7 @@ func looksLikeLoRA(f checkpoint.File) bool {
 	for _, t := range f.Tensors() {
 		names = append(names, t.Name)
 	}
-	return lora.Looks(names)
+	return lora.HasLoRANames(names)
 }
 
 // listsPatches says whether a file is as clients send LoRAs: its id is the

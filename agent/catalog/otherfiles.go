@@ -20,7 +20,7 @@ import (
 func otherEnding(path string) bool {
 	ext := strings.ToLower(filepath.Ext(path))
 	return slices.Contains([]string{".ckpt", ".pt", ".pth", ".bin", ".pkl", ".zip", ".7z", ".rar", ".tar", ".gz"}, ext) ||
-		ext != "" && checkpoint.Named(path[:len(path)-len(ext)]) && !slices.Contains(notes(), ext)
+		ext != "" && checkpoint.IsCheckpointName(path[:len(path)-len(ext)]) && !slices.Contains(notes(), ext)
 }
 
 // notes are endings of what programs write about a model beside it.

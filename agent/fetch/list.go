@@ -93,7 +93,7 @@ func (m *Model) complete() error {
 	if m.Name == "" {
 		m.Name = path.Base(u.Path)
 	}
-	if strings.ContainsAny(m.Name, `/\:`) || strings.HasPrefix(m.Name, ".") || !checkpoint.Named(m.Name) {
+	if strings.ContainsAny(m.Name, `/\:`) || strings.HasPrefix(m.Name, ".") || !checkpoint.IsCheckpointName(m.Name) {
 		return fmt.Errorf("%s: name %q is not a checkpoint name; use one that ends in .safetensors or .gguf", shown(m.URL), m.Name)
 	}
 	return nil

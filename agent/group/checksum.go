@@ -28,8 +28,8 @@ func (e *DamagedError) Error() string {
 type checkedMessage struct {
 	item     uint64
 	from     int
-	rows     []shares.Stretch
-	checksum shares.Stretch
+	rows     []shares.ByteRange
+	checksum shares.ByteRange
 }
 
 // sum returns the CRC-32C of the rows in a window. The item's number is the initial value, so that
@@ -53,9 +53,9 @@ func (x *forward) sendChecked(ctx context.Context, m checkedMessage, to ...int) 
 	send := func() {
 		window := x.member.Window()
 		binary.LittleEndian.PutUint32(window[m.checksum.At:], m.sum(window))
-		for _, s := range slices.Concat(m.rows, []shares.Stretch{m.checksum}) {
+		for _, s := range slices.Concat(m.rows, []shares.ByteRange{m.checksum}) {
 			for _, member := range to {
-				x.addToBatch(member, Message{Item: m.item, Stretch: s})
+				x.addToBatch(member, Message{Item: m.item, ByteRange: s})
 			}
 		}
 	}
@@ -77,12 +77,12 @@ func (x *forward) awaitChecked(ctx context.Context, messages []checkedMessage) e
 	if len(messages) == 0 {
 		return nil
 	}
-	var rows []shares.Stretch
-	expected := make([][]shares.Stretch, len(x.f.Shares))
+	var rows []shares.ByteRange
+	expected := make([][]shares.ByteRange, len(x.f.Shares))
 	for _, m := range messages {
 		rows, expected[m.from] = append(rows, m.rows...), append(slices.Clone(m.rows), m.checksum)
 	}
-	if _, err := x.receive(ctx, messages[0].item, func(member int) []shares.Stretch { return expected[member] }); err != nil {
+	if _, err := x.receive(ctx, messages[0].item, func(member int) []shares.ByteRange { return expected[member] }); err != nil {
 		return err
 	}
 	window := x.member.Window()

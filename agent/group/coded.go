@@ -94,7 +94,7 @@ type exchangeAt struct{ block, exchange int }
 
 // runBlock computes block i from its first codes, and sends the first codes of the next block.
 func (x codedForward) runBlock(ctx context.Context, i int) error {
-	for _, kind := range []shares.Kind{shares.Still, shares.Aside} {
+	for _, kind := range []shares.Kind{shares.Invariant, shares.Replicated} {
 		if err := x.runStep(ctx, exchangeAt{block: i}, kind, x.allTokens()); err != nil {
 			return err
 		}
@@ -256,10 +256,10 @@ func (x *forward) peers() (members []int) {
 
 // codesOf returns the message with the codes of a member's chunk.
 func (x codedForward) codesOf(at exchangeAt, member, chunk int) checkedMessage {
-	var rows []shares.Stretch
+	var rows []shares.ByteRange
 	items := x.sized.Items(x.blocks[at.block].run)
 	for n := range items {
-		if items[n].Made == at.exchange {
+		if items[n].ProducedAt == at.exchange {
 			rows = append(rows, items[n].Of(x.chunksOf[member][chunk])...)
 		}
 	}
@@ -268,17 +268,17 @@ func (x codedForward) codesOf(at exchangeAt, member, chunk int) checkedMessage {
 
 // newMessage returns the message for a member's chunk, whose rows count from offset. The chunks of
 // all members with the same index form one item.
-func (x *forward) newMessage(at exchangeAt, member, chunk int, offset tensor.Bytes, rows []shares.Stretch) checkedMessage {
+func (x *forward) newMessage(at exchangeAt, member, chunk int, offset tensor.Bytes, rows []shares.ByteRange) checkedMessage {
 	m := checkedMessage{item: x.itemNumber(at.block, at.exchange*shares.StateChunks+chunk), from: member, checksum: x.sized.Checksum(at.exchange, member, chunk)}
 	m.checksum.At += x.windowOffset(at.block)
 	for _, s := range rows {
-		m.rows = append(m.rows, shares.Stretch{At: s.At + offset, Bytes: s.Bytes})
+		m.rows = append(m.rows, shares.ByteRange{At: s.At + offset, Bytes: s.Bytes})
 	}
 	return m
 }
 
 // gatherChecked is gather with checksums.
-func (x *forward) gatherChecked(ctx context.Context, at tensor.Bytes, left func(shares.Span) []shares.Stretch) error {
+func (x *forward) gatherChecked(ctx context.Context, at tensor.Bytes, left func(shares.Span) []shares.ByteRange) error {
 	from := func(member int) checkedMessage {
 		return x.newMessage(exchangeAt{block: len(x.blocks)}, member, 0, at, left(x.f.Shares[member]))
 	}

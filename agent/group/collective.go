@@ -33,7 +33,7 @@ func (x *forward) scatter(ctx context.Context, i, exchange int, part shares.Span
 	b := &x.blocks[i]
 	items := x.sized.Items(b.run)
 	for n := range items {
-		if items[n].Made != exchange || items[n].Result {
+		if items[n].ProducedAt != exchange || items[n].Result {
 			continue
 		}
 		if x.member.IsSharded() {
@@ -44,7 +44,7 @@ func (x *forward) scatter(ctx context.Context, i, exchange int, part shares.Span
 		}
 		to := func(do func(int)) {
 			for k, s := range x.f.Shares {
-				concerned := items[n].Concerns(s)
+				concerned := items[n].IsReceivedBy(s)
 				if x.member.cfg.Heads {
 					concerned = k == x.owner(b, items[n].Group)
 				}
@@ -99,10 +99,10 @@ func (x *forward) addToBatch(to int, m Message) {
 
 // send sends ranges of the window to other members once they are computed. The caller must call
 // endBatch before it waits for anything.
-func (x *forward) send(made stage.Issued, item uint64, at tensor.Bytes, parts []shares.Stretch, to func(func(int))) {
+func (x *forward) send(made stage.Issued, item uint64, at tensor.Bytes, parts []shares.ByteRange, to func(func(int))) {
 	for _, s := range parts {
 		s.At += at
-		send := func() { to(func(member int) { x.offerOrBatch(member, Message{Item: item, Stretch: s}) }) }
+		send := func() { to(func(member int) { x.offerOrBatch(member, Message{Item: item, ByteRange: s}) }) }
 		if x.copier == nil {
 			send()
 			continue
@@ -116,8 +116,8 @@ func (x *forward) send(made stage.Issued, item uint64, at tensor.Bytes, parts []
 
 // await waits for the rows of other members. The function of returns the ranges that a sender's rows have in
 // the window of member in.
-func (x *forward) await(ctx context.Context, item uint64, at tensor.Bytes, of func(sender, in int) []shares.Stretch) error {
-	others, err := x.receive(ctx, item, func(sender int) []shares.Stretch { return of(sender, x.f.Rank) })
+func (x *forward) await(ctx context.Context, item uint64, at tensor.Bytes, of func(sender, in int) []shares.ByteRange) error {
+	others, err := x.receive(ctx, item, func(sender int) []shares.ByteRange { return of(sender, x.f.Rank) })
 	if err != nil || len(others) == 0 || x.copier == nil {
 		return err
 	}
@@ -146,7 +146,7 @@ type poller interface {
 }
 
 // receive waits until other members' rows are in host memory, and returns their ranges.
-func (x *forward) receive(ctx context.Context, item uint64, of func(member int) []shares.Stretch) (others []shares.Stretch, err error) {
+func (x *forward) receive(ctx context.Context, item uint64, of func(member int) []shares.ByteRange) (others []shares.ByteRange, err error) {
 	missing := tensor.Bytes(0)
 	for k := range x.f.Shares {
 		if k == x.f.Rank {
@@ -253,7 +253,7 @@ func (x *forward) awaitGroup(ctx context.Context, i, exchange, group int, result
 	items := x.sized.Items(b.run)
 	for n := range items {
 		it := &items[n]
-		if it.Needed != exchange || it.Group != group || it.Result != results || !x.member.cfg.Heads && !it.Concerns(x.own) {
+		if it.Needed != exchange || it.Group != group || it.Result != results || !x.member.cfg.Heads && !it.IsReceivedBy(x.own) {
 			continue
 		}
 		if x.isInt8(it) {
@@ -262,11 +262,11 @@ func (x *forward) awaitGroup(ctx context.Context, i, exchange, group int, result
 			}
 			continue
 		}
-		from := func(sender, in int) []shares.Stretch {
+		from := func(sender, in int) []shares.ByteRange {
 			return x.transferred(i, x.itemAt(in, b.run, n), x.f.Shares[sender])
 		}
 		if results { // all that is this member's comes from one
-			from = func(sender, in int) []shares.Stretch {
+			from = func(sender, in int) []shares.ByteRange {
 				if sender != x.owner(b, group) {
 					return nil
 				}
@@ -294,7 +294,7 @@ func (x *forward) returnResults(ctx context.Context, i, exchange, group int, mad
 	items := x.sized.Items(x.blocks[i].run)
 	for n := range items {
 		it := &items[n]
-		if !it.Result || it.Made != exchange || it.Group != group {
+		if !it.Result || it.ProducedAt != exchange || it.Group != group {
 			continue
 		}
 		for k, s := range x.f.Shares {

@@ -61,19 +61,19 @@ func (c *hostCopier) deliver(ctx context.Context) {
 }
 
 // copyOut copies a range of the window to the host after event made, and then calls send.
-func (c *hostCopier) copyOut(s shares.Stretch, made engine.Event, send func()) {
+func (c *hostCopier) copyOut(s shares.ByteRange, made engine.Event, send func()) {
 	c.copied = c.session.Fetch(c.memory.host, s.At, c.memory.window, s.At, s.Bytes, made)
 	c.sends <- pendingSend{c.copied, send}
 }
 
 // copyIn copies received ranges to the device. Work issued after the result waits for them.
-func (c *hostCopier) copyIn(parts []shares.Stretch, at tensor.Bytes, before stage.Issued) stage.Issued {
+func (c *hostCopier) copyIn(parts []shares.ByteRange, at tensor.Bytes, before stage.Issued) stage.Issued {
 	c.upload(c.memory.host, parts, parts, at)
 	return c.joinUploads(before)
 }
 
 // upload copies ranges of a member's host window to ranges of the same sizes on the device.
-func (c *hostCopier) upload(source engine.Buffer, from, to []shares.Stretch, at tensor.Bytes) {
+func (c *hostCopier) upload(source engine.Buffer, from, to []shares.ByteRange, at tensor.Bytes) {
 	for k, s := range to {
 		c.copied = c.session.Fetch(c.memory.window, s.At+at, source, from[k].At+at, s.Bytes)
 	}

@@ -17,8 +17,8 @@ const Leader = 0
 type Message struct {
 	// Item numbers the tensor within the forward. Lower numbers are needed first and must be sent
 	// first.
-	Item           uint64
-	shares.Stretch // in the sender's window
+	Item             uint64
+	shares.ByteRange // in the sender's window
 	// At plus Shift is the offset in the receiver's window. It is 0 unless the members are sharded.
 	Shift tensor.Bytes
 }

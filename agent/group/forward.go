@@ -241,7 +241,7 @@ func (x *forward) bind(a shares.Argument, i, from, to int) (engine.Binding, erro
 	switch a.Area {
 	case shares.State:
 		b.Buffer = m.state[from]
-	case shares.Kept:
+	case shares.Cached:
 		b.Buffer, b.Offset = m.late, b.Offset+x.member.reserved.Sizes[shares.Late]
 	case shares.Next:
 		if i == headBlock {
@@ -351,7 +351,7 @@ func (x *forward) block(ctx context.Context, i int) error {
 // transfer. An asynchronous device gets these steps first, because sending waits for the keys.
 func (x *forward) overlapKeys(ctx context.Context, i, exchange int, keys []computedKeys) error {
 	if x.inline == nil {
-		if err := x.steps(ctx, i, exchange, shares.Still, shares.Rest); err != nil {
+		if err := x.steps(ctx, i, exchange, shares.Invariant, shares.Rest); err != nil {
 			return err
 		}
 	}
@@ -363,7 +363,7 @@ func (x *forward) overlapKeys(ctx context.Context, i, exchange int, keys []compu
 	if x.inline == nil {
 		return nil
 	}
-	return x.steps(ctx, i, exchange, shares.Still, shares.Rest)
+	return x.steps(ctx, i, exchange, shares.Invariant, shares.Rest)
 }
 
 // steps issues those of block i between two exchanges for all own rows.

@@ -134,8 +134,8 @@ func (x *forward) unpackItem(from, state engine.Buffer) error {
 
 // itemOf are the parts of a value of the whole batch that belong to this item: every
 // term of its first extent that counts items has those of one after those of another.
-func (x *forward) itemOf(name string, all *graph.Tensor) (parts []shares.Stretch) {
-	whole := []shares.Stretch{{Bytes: all.Bytes}}
+func (x *forward) itemOf(name string, all *graph.Tensor) (parts []shares.ByteRange) {
+	whole := []shares.ByteRange{{Bytes: all.Bytes}}
 	declared := x.declared(name)
 	if x.items == 1 || declared == nil || all.Shape[0] == 0 {
 		return whole
@@ -151,7 +151,7 @@ func (x *forward) itemOf(name string, all *graph.Tensor) (parts []shares.Stretch
 		if err != nil || errOne != nil {
 			return whole // of a model that was specialised this cannot be
 		}
-		part := shares.Stretch{At: at, Bytes: tensor.Bytes(each) * row}
+		part := shares.ByteRange{At: at, Bytes: tensor.Bytes(each) * row}
 		if each != n {
 			part.At += tensor.Bytes(x.item) * part.Bytes
 		}
@@ -189,12 +189,12 @@ func (x *forward) end(ctx context.Context) error {
 	}
 	m, b := x.member, &x.blocks[len(x.blocks)-1]
 	at := 2 * m.memory.block
-	left := func(of shares.Span) []shares.Stretch { return x.sized.Left(b.run, of) }
+	left := func(of shares.Span) []shares.ByteRange { return x.sized.OutputRanges(b.run, of) }
 	if x.f.SharedTail {
 		if err := x.ownTail(ctx); err != nil {
 			return err
 		}
-		left = x.tail.Left
+		left = x.tail.OutputRanges
 	}
 	gather := x.gather
 	if x.isCoded() {
@@ -208,7 +208,7 @@ func (x *forward) end(ctx context.Context) error {
 	}
 	for k, s := range x.f.Shares { // the next item may begin
 		if k != Leader && s.Len() > 0 {
-			x.f.Exchange.Send(k, Message{Item: x.itemNumber(len(x.blocks)+1, 0) - 1, Stretch: shares.Stretch{At: m.memory.block - graph.Align, Bytes: graph.Align}})
+			x.f.Exchange.Send(k, Message{Item: x.itemNumber(len(x.blocks)+1, 0) - 1, ByteRange: shares.ByteRange{At: m.memory.block - graph.Align, Bytes: graph.Align}})
 		}
 	}
 	return nil
@@ -216,7 +216,7 @@ func (x *forward) end(ctx context.Context) error {
 
 // gather sends a follower's last rows to the leader, or waits for them on the leader. left returns
 // their ranges, from offset at of the window.
-func (x *forward) gather(ctx context.Context, at tensor.Bytes, left func(shares.Span) []shares.Stretch) error {
+func (x *forward) gather(ctx context.Context, at tensor.Bytes, left func(shares.Span) []shares.ByteRange) error {
 	item := x.itemNumber(len(x.blocks), 0)
 	if x.f.Rank != Leader {
 		parts, ended := x.chunks, x.ended
@@ -235,7 +235,7 @@ func (x *forward) gather(ctx context.Context, at tensor.Bytes, left func(shares.
 	if err := x.member.stage.Wait(ctx, x.last); err != nil {
 		return err
 	}
-	return x.await(ctx, item, at, func(member, _ int) []shares.Stretch { return left(x.f.Shares[member]) })
+	return x.await(ctx, item, at, func(member, _ int) []shares.ByteRange { return left(x.f.Shares[member]) })
 }
 
 // output runs the tail, or passes on the last state.

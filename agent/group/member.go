@@ -69,12 +69,12 @@ type Member struct {
 	cfg        Config
 	stage      *stage.Stage
 	session    engine.Session
-	cut        *shares.Cut
+	cut        *shares.DividedModel
 	whole      *shares.Sized // at the workload's dimensions
 	full       *shares.Sized // like whole, but with all token streams
 	reserved   *shares.Sized // the layout of its buffers; it equals whole unless the member is sharded
 	launch     map[launchKey]int
-	steady     graph.Steady // the step-invariant pass-through values, by name
+	steady     graph.StepInvariants // the step-invariant pass-through values, by name
 	memory     memory
 	invariance *rowtest.Test // nil if the engine guarantees batch invariance
 
@@ -118,7 +118,7 @@ type memory struct {
 	hostSet   buffers.Set // owns host, which other members may write to at any time
 }
 
-// Load reads the member's weights. It returns a *shares.Uncut for a model that does not support
+// Load reads the member's weights. It returns a *shares.UnsupportedError for a model that does not support
 // sequence parallelism. After an error nothing stays allocated.
 func Load(ctx context.Context, cfg Config) (_ *Member, err error) {
 	if old := cfg.Stage.Previous; old != nil {
@@ -159,7 +159,7 @@ func Load(ctx context.Context, cfg Config) (_ *Member, err error) {
 	if err != nil {
 		return nil, err
 	}
-	if m.steady, err = cfg.Stage.Program.Steady(false, 0); err != nil {
+	if m.steady, err = cfg.Stage.Program.StepInvariants(false, 0); err != nil {
 		return nil, err
 	}
 	for _, v := range cfg.Stage.Program.Runs[0].State {
@@ -227,7 +227,7 @@ func (m *Member) launches() ([]graph.Launch, error) {
 		out = append(out, l)
 	}
 	c, p := &m.cfg.Stage, m.whole.Program
-	all := m.whole.Most()
+	all := m.whole.MaxSpan()
 	if c.Head {
 		for _, at := range m.whole.HeadSteps() {
 			do := func() (*shares.Piece, error) {
@@ -410,7 +410,7 @@ func (m *Member) Memory() tensor.Bytes {
 // int8Bytes returns the RAM for int8 keys and values.
 func (m *Member) int8Bytes() tensor.Bytes {
 	if m.cfg.Narrow {
-		return m.reserved.Memory().Eight
+		return m.reserved.Memory().Int8KV
 	}
 	return 0
 }

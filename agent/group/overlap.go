@@ -86,8 +86,8 @@ func (x *forward) firstChunks() []shares.Span {
 }
 
 // transferred returns where the rows of an item of block i lie that the owner of these tokens sends.
-func (x *forward) transferred(i int, it *shares.Item, tokens shares.Span) (out []shares.Stretch) {
-	if i > 0 || it.Made > 0 {
+func (x *forward) transferred(i int, it *shares.Item, tokens shares.Span) (out []shares.ByteRange) {
+	if i > 0 || it.ProducedAt > 0 {
 		return it.Of(tokens)
 	}
 	for _, part := range subtract(tokens, x.redundant) {

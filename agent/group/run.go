@@ -42,7 +42,7 @@ type Run struct {
 	cache       stepcache.Cache[[]tensor.Bytes]
 	cacheLayout []tensor.Bytes // see cacheEntry
 	input       graph.Layout
-	steady      graph.Steady // the step-invariant values of input
+	steady      graph.StepInvariants // the step-invariant values of input
 }
 
 // programKey names a piece for some rows.

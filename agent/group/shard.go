@@ -106,7 +106,7 @@ func (x *forward) sendShard(made stage.Issued, i, n int, tokens shares.Span, to 
 	run := x.blocks[i].run
 	theirs := x.itemAt(to, run, n).Of(tokens)
 	for k, s := range x.itemAt(x.f.Rank, run, n).Of(tokens) {
-		m := Message{Item: x.itemNumber(i, n), Stretch: s, Shift: theirs[k].At - s.At}
+		m := Message{Item: x.itemNumber(i, n), ByteRange: s, Shift: theirs[k].At - s.At}
 		if x.copier == nil {
 			x.offerOrBatch(to, m)
 		} else {
@@ -124,17 +124,17 @@ func (x *forward) awaitBlockEnd(ctx context.Context, i int) error {
 	if err := x.member.stage.Wait(ctx, x.last); err != nil {
 		return err
 	}
-	signal := Message{Item: x.itemNumber(i, barrierItem), Stretch: x.sized.Signal(x.f.Rank)}
+	signal := Message{Item: x.itemNumber(i, barrierItem), ByteRange: x.sized.Signal(x.f.Rank)}
 	for k, s := range x.f.Shares {
 		if k != x.f.Rank && s.Len() > 0 {
 			x.f.Exchange.Send(k, signal)
 		}
 	}
-	_, err := x.receive(ctx, signal.Item, func(member int) []shares.Stretch {
+	_, err := x.receive(ctx, signal.Item, func(member int) []shares.ByteRange {
 		if x.f.Shares[member].Len() == 0 {
 			return nil
 		}
-		return []shares.Stretch{x.sized.Signal(member)}
+		return []shares.ByteRange{x.sized.Signal(member)}
 	})
 	return err
 }

@@ -24,15 +24,15 @@ func (r *Run) planCache() (err error) {
 	c := &r.member.cfg.Stage
 	r.cacheLayout = make([]tensor.Bytes, 2, len(r.blocks)+2)
 	if c.Head {
-		r.cacheLayout[1] = footprint.Aligned(r.sized.Kept(-1))
+		r.cacheLayout[1] = footprint.Aligned(r.sized.CachedBytes(-1))
 		r.input, _ = graph.StepLayout(r.program)
-		r.steady = graph.Steady{graph.LoRAStrength: true}
+		r.steady = graph.StepInvariants{graph.LoRAStrength: true}
 	} else {
 		r.input, err = graph.BoundaryLayout(r.program, c.FirstBlock)
 		r.steady = r.member.steady
 	}
 	for i, b := range r.blocks {
-		r.cacheLayout = append(r.cacheLayout, r.cacheLayout[i+1]+footprint.Aligned(r.sized.Kept(b.run)))
+		r.cacheLayout = append(r.cacheLayout, r.cacheLayout[i+1]+footprint.Aligned(r.sized.CachedBytes(b.run)))
 	}
 	return err
 }
@@ -55,7 +55,7 @@ func (r *Run) cacheFor(f *Forward, own shares.Span) *cacheEntry {
 // issueCached issues a step of block i. For a step-invariant step it reads or fills the step
 // cache.
 func (x *forward) issueCached(ctx context.Context, launch int, p *program, i int, at shares.Step, from, to int) error {
-	if at.Kind != shares.Still || x.cached == nil {
+	if at.Kind != shares.Invariant || x.cached == nil {
 		return x.issue(ctx, launch, p, i, from, to)
 	}
 	run, k := -1, x.cached
@@ -65,7 +65,7 @@ func (x *forward) issueCached(ctx context.Context, launch int, p *program, i int
 	copied := func(in bool) (ok bool) {
 		var e engine.Event
 		x.submit(func() {
-			e, ok = k.Buffers[0].Copy(in, k.Layout[i+1], x.member.memory.late, x.member.reserved.Sizes[shares.Late], x.sized.Kept(run), x.last.Event())
+			e, ok = k.Buffers[0].Copy(in, k.Layout[i+1], x.member.memory.late, x.member.reserved.Sizes[shares.Late], x.sized.CachedBytes(run), x.last.Event())
 		})
 		if ok {
 			x.last = stage.Copied(e)

@@ -81,7 +81,7 @@ func unpackBundle(bundle, window []byte) (messages []group.Message, err error) {
 		}
 		copy(window[at:], bundle[:n])
 		bundle = bundle[n:]
-		messages = append(messages, group.Message{Item: item, Stretch: shares.Stretch{At: tensor.Bytes(at), Bytes: tensor.Bytes(n)}})
+		messages = append(messages, group.Message{Item: item, ByteRange: shares.ByteRange{At: tensor.Bytes(at), Bytes: tensor.Bytes(n)}})
 	}
 	return messages, nil
 }

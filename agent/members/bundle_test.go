@@ -15,7 +15,7 @@ import (
 )
 
 func newMessage(item uint64, at, n tensor.Bytes) group.Message {
-	return group.Message{Item: item, Stretch: shares.Stretch{At: at, Bytes: n}}
+	return group.Message{Item: item, ByteRange: shares.ByteRange{At: at, Bytes: n}}
 }
 
 func placeBundle(b *inbox, bundle []byte) error {

@@ -138,7 +138,7 @@ func TestWhoStopsBlamesNobody(t *testing.T) {
 	defer fail(nil)
 	b := &inbox{host: groupOn(t, "a").server.cfg.Transport, memory: make([]byte, 8)}
 	x := b.exchange(ctx, fail, [16]byte{}, 1, []target{{member: 2, node: "c", key: transport.RemoteKey{Bytes: 8}}})
-	x.Send(2, group.Message{Stretch: shares.Stretch{Bytes: 8}})
+	x.Send(2, group.Message{ByteRange: shares.ByteRange{Bytes: 8}})
 	x.flush()
 	if err := context.Cause(ctx); !errors.Is(err, errLeaving) {
 		t.Errorf("the attempt ends by %v", err)

@@ -185,6 +185,6 @@ const maxWriteBytes = 32 * tensor.MiB
 // Give implements ranks.Exchange.
 func (x *exchange) Give(to int, gather uint64, at, n tensor.Bytes) {
 	for end := at + n; at < end; at += maxWriteBytes {
-		x.Send(to, group.Message{Item: gather, Stretch: shares.Stretch{At: at, Bytes: min(maxWriteBytes, end-at)}})
+		x.Send(to, group.Message{Item: gather, ByteRange: shares.ByteRange{At: at, Bytes: min(maxWriteBytes, end-at)}})
 	}
 }

@@ -44,7 +44,7 @@ type Config struct {
 // Group is a loaded tensor-parallel stage.
 type Group struct {
 	cfg    Config
-	cut    *columns.Cut
+	cut    *columns.ShardedModel
 	stages []*stage.Stage // by rank
 	// between holds the values that pass between the steps of a block, by rank.
 	between []engine.Buffer
@@ -107,7 +107,7 @@ func Load(ctx context.Context, cfg Config) (_ *Group, err error) {
 			}
 		}
 		if r > 0 {
-			c.InFlight, c.Keeps = 1, footprint.Keeps(c.InFlight) // what arrives is the first one's
+			c.InFlight, c.Keeps = 1, footprint.CachedConditionings(c.InFlight) // what arrives is the first one's
 		}
 		if report := cfg.Stage.Progress; report != nil {
 			c.Progress = func(done, total tensor.Bytes) {

@@ -27,7 +27,7 @@ type Run struct {
 	output      graph.Layout
 	programs    [][]engine.Program    // by part and rank; nil: it does nothing
 	constants   []stepcache.Constants // by rank
-	steady      graph.Steady          // the step-invariant inputs
+	steady      graph.StepInvariants  // the step-invariant inputs
 	cacheBytes  tensor.Bytes          // size of a step-cache entry on each rank
 	share       float64               // fraction of the work that remains with a filled entry
 	cache       stepcache.Cache[[]tensor.Bytes]
@@ -88,7 +88,7 @@ func (g *Group) NewRun(ctx context.Context, dims graph.Dims) (_ *Run, err error)
 			launch++
 		}
 	}
-	r.steady, err = p.Steady(c.Head, c.FirstBlock)
+	r.steady, err = p.StepInvariants(c.Head, c.FirstBlock)
 	r.planCache()
 	return r, err
 }
@@ -174,7 +174,7 @@ func (x *forward) do(ctx context.Context) (res stage.Result, err error) {
 		return x.runPart(ctx, i)
 	}
 	for i := 0; i < len(r.parts); i++ {
-		if r.parts[i].Still {
+		if r.parts[i].Invariant {
 			if i, err = x.runInvariant(ctx, i, part); err != nil {
 				return res, err
 			}

@@ -23,12 +23,12 @@ func (r *Run) planCache() {
 	for i := range r.parts {
 		if l := r.parts[i].Of(0); l != nil {
 			work := l.Segment.Work()
-			if all += work; r.parts[i].Still {
+			if all += work; r.parts[i].Invariant {
 				still += work
 			}
 		}
 		if r.cacheLayout[i] = r.cacheBytes; r.endsInvariant(i) {
-			r.cacheBytes += footprint.Aligned(r.parts[i].Kept)
+			r.cacheBytes += footprint.Aligned(r.parts[i].CachedBytes)
 		}
 	}
 	r.share = 1 - still/all
@@ -56,7 +56,7 @@ func (r *Run) cacheFor(f *stage.Forward) *cacheEntry {
 
 // endsInvariant reports whether part i is the last step-invariant part of its block.
 func (r *Run) endsInvariant(i int) bool {
-	return r.parts[i].Still && !r.parts[i+1].Still
+	return r.parts[i].Invariant && !r.parts[i+1].Invariant
 }
 
 // runInvariant runs the step-invariant parts from i on, or reads their results from the step
@@ -93,7 +93,7 @@ func (x *forward) runInvariant(ctx context.Context, i int, part func(int) error)
 // copyCached copies the results of part i into the step cache, or out of it if in is false.
 func (x *forward) copyCached(i int, in bool) bool {
 	for _, k := range x.ranks {
-		e, ok := x.cached.Buffers[k.number].Copy(in, x.cached.Layout[i], x.group.between[k.number], 0, x.parts[i].Kept, k.last.Event())
+		e, ok := x.cached.Buffers[k.number].Copy(in, x.cached.Layout[i], x.group.between[k.number], 0, x.parts[i].CachedBytes, k.last.Event())
 		if !ok {
 			return false
 		}

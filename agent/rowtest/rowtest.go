@@ -172,7 +172,7 @@ func products(s *graph.Segment) (out []product) {
 			continue
 		}
 		x := s.Values[st.In[from]].Shape
-		if n, err := x.Elements(); st.Left || err != nil || n == 0 {
+		if n, err := x.Elements(); st.Skipped || err != nil || n == 0 {
 			continue
 		}
 		p := product{op: st.Op, rows: 1, in: x[len(x)-1]}

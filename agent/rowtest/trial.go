@@ -392,7 +392,7 @@ func (b *bench) attention(ctx context.Context, p pair, of product) (engine.Buffe
 
 // run executes a graph of one output once, and gives that.
 func (b *bench) run(ctx context.Context, g *graph.Graph, weights []engine.Weight, bound ...engine.Binding) (engine.Buffer, error) {
-	s, err := graph.Alone("rows", g, nil, b.dtype)
+	s, err := graph.SpecialiseGraph("rows", g, nil, b.dtype)
 	if err != nil {
 		return nil, err
 	}

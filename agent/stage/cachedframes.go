@@ -75,7 +75,7 @@ func cachesSameValues(a, b *splitLaunch) bool {
 		return a == b
 	}
 	isResized := func(id graph.ValueID) bool { return !a.Once.Values[id].Shape.Equal(b.Once.Values[id].Shape) }
-	return slices.Equal(a.Kept, b.Kept) && !slices.ContainsFunc(a.Once.Steps, func(s graph.Step) bool {
-		return !s.Left && slices.ContainsFunc(s.Out, isResized)
+	return slices.Equal(a.Cached, b.Cached) && !slices.ContainsFunc(a.Once.Steps, func(s graph.Step) bool {
+		return !s.Skipped && slices.ContainsFunc(s.Out, isResized)
 	})
 }

@@ -100,7 +100,7 @@ func goldenModels(t *testing.T) map[string]stage.Config {
 func keepable(t *testing.T, cfg stage.Config) bool {
 	t.Helper()
 	s := footprint.Stage{Program: cfg.Program, Blocks: cfg.Blocks, Head: true, Tail: true}
-	n, err := s.Kept()
+	n, err := s.StepCacheBytes()
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -123,7 +123,7 @@ func applied(t *testing.T, base, file checkpoint.File, mode lora.Mode) (*graph.M
 		t.Fatal(err)
 	}
 	made := func(weight string) bool {
-		_, ok := m.Made[weight]
+		_, ok := m.Computed[weight]
 		return ok
 	}
 	return m.Graph, stage.Checkpoint{File: o, Source: o.Source, Made: made}

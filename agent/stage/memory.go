@@ -95,7 +95,7 @@ func (st *Stage) footprint() *footprint.Stage {
 	c := &st.cfg
 	return &footprint.Stage{
 		Program: c.Program, First: c.FirstBlock, Blocks: c.Blocks, Head: c.Head, Tail: c.Tail,
-		Stored: c.Stored, Slots: c.Slots, Ring: c.Ring, InFlight: c.InFlight, Own: !st.session.Device().Unified, Sharded: c.Sharded,
+		Stored: c.Stored, Slots: c.Slots, Ring: c.Ring, InFlight: c.InFlight, HasDedicatedMemory: !st.session.Device().Unified, Sharded: c.Sharded,
 	}
 }
 
@@ -103,10 +103,10 @@ func (st *Stage) footprint() *footprint.Stage {
 func (st *Stage) launchFootprint(l *launch, r offload.Rest) footprint.Launch {
 	p := st.programs[l.Segment]
 	out := footprint.Launch{
-		Segment: l.Segment, Rest: r.Kind, File: l.file.bytes, Stored: l.stored, Packed: l.packed, Quantised: l.quantised(), Scratch: p.Scratch(),
+		Segment: l.Segment, Tier: r.Kind, File: l.file.bytes, Stored: l.stored, Packed: l.packed, Quantised: l.quantised(), Scratch: p.Scratch(),
 	}
 	if x, ok := p.(expander); ok {
-		out.Expansion = x.Expansion(l.weights)
+		out.Dequantisation = x.Expansion(l.weights)
 	}
 	return out
 }
@@ -122,13 +122,13 @@ func (st *Stage) launchFootprints(rests []offload.Rest) []footprint.Launch {
 // isStreamed reports whether a launch's weights are transferred to the device for each use.
 func (st *Stage) isStreamed(l *launch) bool {
 	// Every launch calls this, and a whole footprint would visit each weight.
-	return (&footprint.Stage{Stored: st.cfg.Stored}).Streamed(&footprint.Launch{Rest: l.rest.Kind, Packed: l.packed})
+	return (&footprint.Stage{Stored: st.cfg.Stored}).Streamed(&footprint.Launch{Tier: l.rest.Kind, Packed: l.packed})
 }
 
 // storedBytes returns the size of a launch's weights in the given tier.
 func (st *Stage) storedBytes(l *launch, r offload.Rest) tensor.Bytes {
 	x := st.launchFootprint(l, r)
-	return st.footprint().AtRest(&x)
+	return st.footprint().BytesInTier(&x)
 }
 
 // needs returns the most that the stage will allocate in each memory with the given tiers, while
@@ -139,7 +139,7 @@ func (st *Stage) needs(rests []offload.Rest) offload.Need {
 	s, launches := st.footprint(), st.launchFootprints(rests)
 	for i, r := range rests {
 		if r.Kind == offload.Donor {
-			n.Donors[r.Donor] += s.AtRest(&launches[i])
+			n.Donors[r.Donor] += s.BytesInTier(&launches[i])
 		}
 	}
 	f, err := s.Of(launches)

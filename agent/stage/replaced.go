@@ -107,7 +107,7 @@ func (st *Stage) needWhere(old *Stage, l *launch, need offload.Need) (part offlo
 // expansion returns the device memory that the engine needs to pack the stage's weights.
 func (st *Stage) expansion() (n tensor.Bytes) {
 	for i := range st.launches {
-		n = max(n, st.launchFootprint(&st.launches[i], offload.Rest{}).Expansion)
+		n = max(n, st.launchFootprint(&st.launches[i], offload.Rest{}).Dequantisation)
 	}
 	return n
 }

@@ -204,7 +204,7 @@ type Forward struct {
 	// Stop is asked before each segment; true ends the forward with ErrStopped.
 	Stop func() bool
 	// Tap sees the segment's values after each launch; may be nil. A value is
-	// sure to be there only in a program made by graph.SpecialiseKept.
+	// sure to be there only in a program made by graph.SpecialiseRetained.
 	Tap func(l graph.Launch, value Value) error
 }
 

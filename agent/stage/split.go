@@ -34,18 +34,18 @@ var errCacheEvicted = errors.New("the step cache was evicted")
 // splitLaunch is a launch compiled in two parts: a step-invariant part that runs once, and the
 // rest.
 type splitLaunch struct {
-	*graph.Parted
+	*graph.CachedSegment
 	once, each engine.Program // each is nil where there is nothing left to do
 }
 
 // splitPlan says which launches of a run have a step-invariant part.
 type splitPlan struct {
-	steady   graph.Steady // step-invariant inputs of the stage
-	parts    *graph.Parts
+	steady   graph.StepInvariants // step-invariant inputs of the stage
+	parts    *graph.StepCacheAnalysis
 	whole    []bool         // by launch: the engine does not run it in parts, or not in the stage's memory
 	all      []*splitLaunch // by launch, assuming enough cache memory
 	any      bool
-	compiled map[*graph.Parted]*splitLaunch // nil: whole
+	compiled map[*graph.CachedSegment]*splitLaunch // nil: whole
 }
 
 // programs returns the compiled parts, some of which may be nil. k may be nil.
@@ -63,11 +63,11 @@ func (k *splitPlan) programs() (all []engine.Program) {
 
 // planSplits splits the run's launches and compiles the parts.
 func (r *Run) planSplits(ctx context.Context) {
-	names, err := r.program.Steady(r.stage.cfg.Head, r.stage.cfg.FirstBlock)
+	names, err := r.program.StepInvariants(r.stage.cfg.Head, r.stage.cfg.FirstBlock)
 	if err != nil {
 		return // there is such a stage
 	}
-	k := &splitPlan{steady: names, parts: names.Parts(r.launches, r.stage.cfg.Tail), whole: make([]bool, len(r.launches)), compiled: map[*graph.Parted]*splitLaunch{}}
+	k := &splitPlan{steady: names, parts: names.AnalyseLaunches(r.launches, r.stage.cfg.Tail), whole: make([]bool, len(r.launches)), compiled: map[*graph.CachedSegment]*splitLaunch{}}
 	k.all = r.compileSplits(ctx, k, func(int) bool { return true })
 	k.any = slices.ContainsFunc(k.all, func(p *splitLaunch) bool { return p != nil })
 	if ctx.Err() == nil {
@@ -80,7 +80,7 @@ func (r *Run) planSplits(ctx context.Context) {
 func (r *Run) compileSplits(ctx context.Context, k *splitPlan, may func(int) bool) []*splitLaunch {
 	for {
 		out, again := make([]*splitLaunch, len(r.launches)), false
-		for i, p := range k.parts.Of(func(i int) bool { return !k.whole[i] && may(i) }) {
+		for i, p := range k.parts.Split(func(i int) bool { return !k.whole[i] && may(i) }) {
 			if p == nil {
 				continue
 			}
@@ -102,8 +102,8 @@ func (r *Run) compileSplits(ctx context.Context, k *splitPlan, may func(int) boo
 }
 
 // compileSplit compiles both parts of a launch. It returns nil if the launch must run whole.
-func (r *Run) compileSplit(ctx context.Context, p *graph.Parted, whole engine.Program) *splitLaunch {
-	out := &splitLaunch{Parted: p}
+func (r *Run) compileSplit(ctx context.Context, p *graph.CachedSegment, whole engine.Program) *splitLaunch {
+	out := &splitLaunch{CachedSegment: p}
 	for _, half := range []struct {
 		of *graph.Segment
 		to *engine.Program
@@ -197,7 +197,7 @@ func (r *Run) chooseSplits(ctx context.Context, free tensor.Bytes) []*splitLaunc
 			order = append(order, i)
 		}
 	}
-	slices.SortStableFunc(order, func(a, b int) int { return cmp.Compare(best[b].Worth(), best[a].Worth()) })
+	slices.SortStableFunc(order, func(a, b int) int { return cmp.Compare(best[b].SavedPerByte(), best[a].SavedPerByte()) })
 	best = make([]*splitLaunch, len(r.launches))
 	chosen := make([]bool, len(r.launches))
 	for _, i := range order {
@@ -234,7 +234,7 @@ func (r *Run) runSplit(k *cacheEntry, i int, weights engine.Buffer, bindings []e
 	s, p, cached := r.stage.session, k.Layout.split[i], k.Buffers[0].Memory()
 	var all []engine.Binding // kept values first: what else has their name is where they leave to
 	at := k.Layout.at[i]
-	for _, id := range p.Kept {
+	for _, id := range p.Cached {
 		v := &p.Once.Values[id]
 		all = append(all, engine.Binding{Name: v.Name, Buffer: cached, Offset: at})
 		at += footprint.Aligned(v.Bytes)
@@ -249,7 +249,7 @@ func (r *Run) runSplit(k *cacheEntry, i int, weights engine.Buffer, bindings []e
 		last = s.Run(p.each, weights, 0, r.stage.work.scratch, all, after...)
 		after = []engine.Event{last}
 	}
-	for n, id := range p.Kept {
+	for n, id := range p.Cached {
 		if !slices.Contains(r.launches[i].Segment.Outputs, id) {
 			continue
 		}

@@ -214,7 +214,7 @@ type launch struct {
 // allocated.
 func Load(ctx context.Context, cfg Config) (_ *Stage, err error) {
 	cfg.Slots, cfg.InFlight = max(cfg.Slots, 1), max(cfg.InFlight, 1)
-	cfg.Keeps = cmp.Or(cfg.Keeps, max(footprint.Keeps(cfg.InFlight), footprint.CacheCount(cfg.Program)))
+	cfg.Keeps = cmp.Or(cfg.Keeps, max(footprint.CachedConditionings(cfg.InFlight), footprint.CacheCount(cfg.Program)))
 	if cfg.ReadWorkers == 0 {
 		cfg.ReadWorkers = 2
 	}

@@ -97,7 +97,7 @@ func (k *Keeper) pendingLocked(of *Stage) (n tensor.Bytes) {
 
 // Digest returns the step-cache key of a forward: a hash of the step-invariant inputs and the
 // conditioning.
-func (st *Stage) Digest(p *graph.Program, input graph.Layout, steady graph.Steady, f *Forward) (out [32]byte) {
+func (st *Stage) Digest(p *graph.Program, input graph.Layout, steady graph.StepInvariants, f *Forward) (out [32]byte) {
 	h := blake3.New()
 	host := st.Inputs[f.Slot].Host()
 	for _, v := range input.Values {

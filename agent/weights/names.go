@@ -23,7 +23,7 @@ var reservedNames = regexp.MustCompile(`(?i)^(con|prn|aux|nul|conin\$|conout\$|c
 // safeNames converts file names from another node into names that are valid on every system and
 // stay inside their folder.
 func safeNames(told []string) ([]string, error) {
-	if len(told) == 0 || !checkpoint.Named(told[0]) || !slices.Equal(checkpoint.Parts(told[0]), told) {
+	if len(told) == 0 || !checkpoint.IsCheckpointName(told[0]) || !slices.Equal(checkpoint.Parts(told[0]), told) {
 		return nil, fmt.Errorf("its files %.200q are not a checkpoint", told)
 	}
 	stem := checkpoint.Stem(told[0])

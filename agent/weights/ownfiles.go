@@ -30,7 +30,7 @@ func listOwnFiles(dir string) (own []fs.DirEntry, isCopy bool) {
 	manifest, _ := readManifest(dir)
 	hasRecord := names != nil || manifest.Model != ""
 	if hasRecord && names == nil { // A copy of an earlier release has no file list, and holds one checkpoint.
-		if i := slices.IndexFunc(entries, func(e fs.DirEntry) bool { return checkpoint.Named(e.Name()) }); i >= 0 {
+		if i := slices.IndexFunc(entries, func(e fs.DirEntry) bool { return checkpoint.IsCheckpointName(e.Name()) }); i >= 0 {
 			names = checkpoint.Parts(entries[i].Name())
 		}
 	}

@@ -93,7 +93,7 @@ func computeDType(p *pb.Plan) (tensor.DType, error) {
 
 // programLayouts returns the layouts of a program's inputs and output.
 func programLayouts(p *graph.Program) (*layouts, error) {
-	l := &layouts{conditioning: graph.ConditioningLayout(p), outputShape: p.Output.Shape, outputBytes: uint64(p.Output.Bytes), rows: p.RowNumbers()}
+	l := &layouts{conditioning: graph.ConditioningLayout(p), outputShape: p.Output.Shape, outputBytes: uint64(p.Output.Bytes), rows: p.RowIndexBounds()}
 	l.step, l.digestOffset = graph.StepLayout(p)
 	if p.Output.DType != tensor.F32 {
 		return nil, fmt.Errorf("graph %s: output is %v, but clients require F32", p.Model.Arch, p.Output.DType)
@@ -153,7 +153,7 @@ func (l *layouts) check(layout graph.Layout, tensors []*pb.Tensor) error {
 			return fmt.Errorf("tensor %s: %w", t.Name, err)
 		}
 		for i, x := range v {
-			if !graph.RowOf(x, rows) {
+			if !graph.IsRowIndex(x, rows) {
 				return fmt.Errorf("tensor %s has %v at %d, must be a whole number from 0 to %d", t.Name, x, i, rows-1)
 			}
 		}

@@ -132,7 +132,7 @@ func absent(stages []*pb.Stage, timings []*pb.StageTiming) (names []string) {
 // are present.
 func Shared(s *pb.Stage, without []uint32) string {
 	class := s.GetNumericsClass()
-	if !placement.SharedRows(class) || len(without) == 0 {
+	if !placement.IsSeqParallelClass(class) || len(without) == 0 {
 		return class
 	}
 	var all, present []string
@@ -142,7 +142,7 @@ func Shared(s *pb.Stage, without []uint32) string {
 			present = append(present, m.GetDeviceClass())
 		}
 	}
-	return strings.Replace(class, placement.SharedClass(all, false), placement.SharedClass(present, len(present) == 1), 1)
+	return strings.Replace(class, placement.SeqParallelClass(all, false), placement.SeqParallelClass(present, len(present) == 1), 1)
 }
 
 // Last returns the numerics class of a stage's last forward, given its members' statistics. Before
@@ -163,7 +163,7 @@ func Last(s *pb.Stage, members []*pb.MemberStats) string {
 // classWithShares is like Shared, and appends the members' shares if the output depends on them too.
 func classWithShares(s *pb.Stage, without []uint32) string {
 	class := Shared(s, without)
-	if !placement.SharedRows(class) && !placement.IsShardClass(class) {
+	if !placement.IsSeqParallelClass(class) && !placement.IsShardClass(class) {
 		return class
 	}
 	present := slices.Clone(s.GetMembers())

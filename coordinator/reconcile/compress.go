@@ -28,7 +28,7 @@ func (w *reconciler) compressRemoteTiers(s *Stage, dtype tensor.DType) (savedSec
 			Bytes: tensor.Bytes(min(t.Bytes, math.MaxInt64)), Ratio: planes.Ratio(dtype),
 			Link: min(n.Link.BytesPerSecond, o.Link.BytesPerSecond), Decode: n.Decode,
 		}
-		if t.Compressed = x.Pays(); t.Compressed {
+		if t.Compressed = x.IsWorthCompressing(); t.Compressed {
 			saved += x.Plain() - x.Compressed()
 		}
 	}
@@ -47,7 +47,7 @@ func (p *Plan) applyCompressionGain(savedSeconds float64) {
 	f.Step -= savedSeconds
 	f.Pair -= savedSeconds
 	f.Forward -= savedSeconds
-	f.Expand = max(f.Expand-savedSeconds, 0)
+	f.Dequantise = max(f.Dequantise-savedSeconds, 0)
 	p.Certificate.LowerBound -= savedSeconds
 }
 

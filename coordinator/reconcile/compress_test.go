@@ -40,9 +40,9 @@ func TestCompress(t *testing.T) {
 			t.Errorf("%s: compressed %v, %.2f s sooner, %+v", tc.name, s.Tiers[0].Compressed, sooner, s.Forecast)
 		}
 	}
-	p := &Plan{Forecast: Forecast{Step: 90, Pair: 170, Expand: 78}, Certificate: Certificate{LowerBound: 88}}
+	p := &Plan{Forecast: Forecast{Step: 90, Pair: 170, Dequantise: 78}, Certificate: Certificate{LowerBound: 88}}
 	p.applyCompressionGain(26)
-	if p.Forecast.Step != 64 || p.Forecast.Pair != 144 || p.Forecast.Expand != 52 || p.Certificate.LowerBound != 62 {
+	if p.Forecast.Step != 64 || p.Forecast.Pair != 144 || p.Forecast.Dequantise != 52 || p.Certificate.LowerBound != 62 {
 		t.Errorf("%+v", p)
 	}
 }

@@ -112,7 +112,7 @@ func newCostTable(name string, p *graph.Program, stored map[string]tensor.DType,
 		maxDiscreteScratch = [2]placement.Bytes{max(maxDiscreteScratch[0], needs), max(maxDiscreteScratch[1], needs)}
 		discreteScratch = append(discreteScratch, needs)
 		reading = max(reading, w.file+w.packed)
-		file.Weights, file.Staging, file.Expansion = bytesOf(w.stored), bytesOf(w.packed), bytesOf(w.packed)
+		file.Weights, file.Staging, file.DequantiseBytes = bytesOf(w.stored), bytesOf(w.packed), bytesOf(w.packed)
 		return packed, file, nil
 	}
 	outside := as.outsideBlocks()

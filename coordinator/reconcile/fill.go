@@ -45,7 +45,7 @@ func (w *reconciler) placeWithinMemory(out *Plan, in *inputs) (*placement.Plan, 
 		}
 	}
 	out.Stages = nil
-	return nil, placement.Problem{}, &placement.MisfitError{Label: label(in.spec), Stage: over.stage}
+	return nil, placement.Problem{}, &placement.StageTooLargeError{Label: label(in.spec), Stage: over.stage}
 }
 
 // speedupOf compares a placement with the best single node. It returns nil for a trial.
@@ -72,7 +72,7 @@ func (w *reconciler) checkMemory(p *Plan, in *inputs, best *placement.Plan, form
 	for i := range assignments {
 		s, of := &assignments[i], placed[i]
 		n := w.node[s.Node]
-		if of.Ring > 0 && !of.Whole {
+		if of.Ring > 0 && !of.FitsWholeBlocks {
 			in.withheld[form].ram[n.ID] += uint64(largestBlock(in.table))
 			short = &shortage{of}
 		}
@@ -199,7 +199,7 @@ func (w *reconciler) fillPlan(out *Plan, in *inputs, best *placement.Plan, isSto
 	}
 	out.Forecast = report.NewForecast(best)
 	out.Forecast.Load = load
-	out.Shared = best.SharedText()
+	out.Shared = best.SeqParallelText()
 	for _, u := range best.Unused {
 		if w.isDonor(out, string(u.Node)) {
 			continue
@@ -223,7 +223,7 @@ func (w *reconciler) fillPlan(out *Plan, in *inputs, best *placement.Plan, isSto
 	if note := best.UnusedStateNote(); note != "" {
 		out.Notes = append(out.Notes, note)
 	}
-	if why := best.NotNarrow(); in.spec.KV != "" && why != "" {
+	if why := best.Int8KVNote(); in.spec.KV != "" && why != "" {
 		out.Notes = append(out.Notes, why)
 	}
 	return nil
@@ -285,7 +285,7 @@ func (w *reconciler) planNotes(p *Plan) (notes []string) {
 // fillStage appends a stage to a plan. It returns the seconds per forward that compression saves, which
 // placement does not count.
 func (w *reconciler) fillStage(out *Plan, in *inputs, s *placement.Stage, isStored bool) (savedSeconds float64, err error) {
-	if len(s.Seats) > 0 {
+	if len(s.Assignments) > 0 {
 		return w.fillIsland(out, in, s, isStored)
 	}
 	stage, savedSeconds, err := w.fillAssignment(out, in, s, isStored, nil)
@@ -293,8 +293,8 @@ func (w *reconciler) fillStage(out *Plan, in *inputs, s *placement.Stage, isStor
 		return 0, err
 	}
 	for k, m := range s.Members {
-		var lean shares.Lean
-		if m.Spared > 0 {
+		var lean shares.MinorStreams
+		if m.OmittedWeights > 0 {
 			lean = in.table.group.lean
 		}
 		assignment := stage
@@ -305,7 +305,7 @@ func (w *reconciler) fillStage(out *Plan, in *inputs, s *placement.Stage, isStor
 			}
 			s.Members[k].Peak = placed.Peak
 		}
-		stage.Members = append(stage.Members, Member{assignment.Seat, m.Share, s.Attends(k), lean.Streams, in.class(w.node[assignment.Node].device(assignment.Device)), m.Compute})
+		stage.Members = append(stage.Members, Member{assignment.Seat, m.Share, s.HeadFraction(k), lean.Streams, in.class(w.node[assignment.Node].device(assignment.Device)), m.Compute})
 		stage.Split, stage.Exchange, stage.HeadGroups, stage.KV = string(s.Split), string(s.Exchange), s.HeadGroups(), s.KV
 	}
 	if len(stage.Members) > 0 {
@@ -345,7 +345,7 @@ func (w *reconciler) fillAssignment(out *Plan, in *inputs, s *placement.Stage, i
 		stage.Class += ClassFP8
 	}
 	stage.Class += in.classSuffix
-	for _, r := range s.Rest {
+	for _, r := range s.Offloaded {
 		t := Tier{First: r.First, Blocks: r.Blocks, Kind: r.Kind}
 		switch r.Kind {
 		case placement.TierDonor:
@@ -371,8 +371,8 @@ func (w *reconciler) fillAssignment(out *Plan, in *inputs, s *placement.Stage, i
 	}
 	f, err := StageFootprint(in.table.program, in.model.Stored, shape)
 	file := f.loadBytes()
-	if len(s.Seats) > 0 {
-		f, err = in.fillRank(&stage, shape, s.Seats)
+	if len(s.Assignments) > 0 {
+		f, err = in.fillRank(&stage, shape, s.Assignments)
 		file = f.loadBytes()
 	} else if len(stage.Ranks) > 0 {
 		f, err = in.fillRanks(&stage, shape, d.Overhead)
@@ -402,7 +402,7 @@ func (w *reconciler) fillAssignment(out *Plan, in *inputs, s *placement.Stage, i
 		peak += d.Overhead // the engine's overhead is in the GPU's memory
 	}
 	stage.Forecast = StageForecast{
-		Compute: s.Compute, Expand: s.Expansion, Hop: s.Hop, Load: s.Load, PeakBytes: peak, HostPeakBytes: uint64(host), KeptBytes: uint64(f.Kept),
+		Compute: s.Compute, Expand: s.DequantiseSeconds, Hop: s.Hop, Load: s.Load, PeakBytes: peak, HostPeakBytes: uint64(host), KeptBytes: uint64(f.Kept),
 		Stream: s.Stream, Stall: s.Stall, LoadBytes: file,
 		Correction: in.correction(d), Calibration: d.Calibration,
 	}

@@ -96,7 +96,7 @@ func StageFootprint(p *graph.Program, stored map[string]tensor.DType, s StageSha
 func footprintOf(p *graph.Program, list []graph.Launch, stored map[string]tensor.DType, s StageShape) (Footprint, error) {
 	takes := footprint.Stage{
 		Program: p, First: s.First, Blocks: s.Blocks, Head: s.Head, Tail: s.Tail,
-		Stored: s.Stored, Slots: s.Slots, Ring: s.Ring, InFlight: s.InFlight, Own: s.Own, Sharded: s.shard != nil,
+		Stored: s.Stored, Slots: s.Slots, Ring: s.Ring, InFlight: s.InFlight, HasDedicatedMemory: s.Own, Sharded: s.shard != nil,
 	}
 	file := tensor.Bytes(0)
 	kinds, tiers := footprintKinds(), make([]tensor.Bytes, len(s.Tiers))
@@ -114,19 +114,19 @@ func footprintOf(p *graph.Program, list []graph.Launch, stored map[string]tensor
 			return Footprint{}, err
 		}
 		launches[i] = footprint.Launch{
-			Segment: l.Segment, Rest: kinds[rest.Kind], File: w.file, Stored: w.stored, Packed: w.packed, Quantised: w.stored != w.file,
+			Segment: l.Segment, Tier: kinds[rest.Kind], File: w.file, Stored: w.stored, Packed: w.packed, Quantised: w.stored != w.file,
 			Scratch: l.Segment.Arena + w.temporaries,
 		}
 		if s.shard != nil {
 			launches[i].Scratch = s.shard.Scratch(w.temporaries)
-			launches[i].Expansion = expansionBytes(s.shard.Engine(), l, stored)
+			launches[i].Dequantisation = expansionBytes(s.shard.Engine(), l, stored)
 		}
 		if rest.Kind == placement.TierDevice {
 			file += w.file
 		}
 		for k, t := range s.Tiers {
 			if l.Block >= t.First && l.Block < t.First+t.Blocks {
-				tiers[k] += takes.AtRest(&launches[i])
+				tiers[k] += takes.BytesInTier(&launches[i])
 			}
 		}
 	}
@@ -134,7 +134,7 @@ func footprintOf(p *graph.Program, list []graph.Launch, stored map[string]tensor
 	if err != nil {
 		return Footprint{}, err
 	}
-	kept, err := takes.Kept()
+	kept, err := takes.StepCacheBytes()
 	return Footprint{Footprint: f, Tiers: tiers, File: file, Kept: kept}, err
 }
 

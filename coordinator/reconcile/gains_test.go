@@ -168,7 +168,7 @@ func measuredDevice(described placement.Device) Device {
 		d.Classes = append(d.Classes, "torch/2/"+described.Model+"/"+dtype)
 		d.Rates = append(d.Rates, Rates{
 			DType: dtype, Elements: 1, Linear: r.Linear, Attention: r.Attention,
-			Expand: described.Expansion, Elementwise: described.Memory, Dequantise: described.Dequantise,
+			Expand: described.DequantiseRate, Elementwise: described.Memory, Dequantise: described.Dequantise,
 		})
 	}
 	d.Members = d.Classes

@@ -28,7 +28,7 @@ func (d *Device) basePlacement(dtype string) placement.Device {
 	c.Class = classWithout(d.class(dtype), dtype)
 	if d.Kind != "" && d.Kind != cpu {
 		c.Kind, c.Model, c.Overlap = placement.KindGPU, d.Model, d.Overlaps
-		c.HostToDevice, c.PageableToDevice, c.Peer, c.InRAM = d.HostToDevice, d.PageableToDevice, d.Peer, d.Unified
+		c.HostToDevice, c.PageableToDevice, c.Peer, c.UnifiedMemory = d.HostToDevice, d.PageableToDevice, d.Peer, d.Unified
 	}
 	return c
 }
@@ -52,7 +52,7 @@ func (n *Node) Inventory() placement.Node {
 		d := &n.Devices[i]
 		hasDiscrete = hasDiscrete || d.isDiscrete()
 		of := d.inventory(bytesIn(n.memory(d)))
-		of.AnyRows = len(d.Members) > 0 && !slices.ContainsFunc(d.Unlike, func(u Unlike) bool { return u.Exchange == "" })
+		of.BatchInvariant = len(d.Members) > 0 && !slices.ContainsFunc(d.Unlike, func(u Unlike) bool { return u.Exchange == "" })
 		out.Devices = append(out.Devices, of)
 	}
 	if !hasDiscrete {
@@ -95,7 +95,7 @@ func (d *Device) inventory(memory placement.Bytes) placement.Device {
 		return cmp.Or(cmp.Compare(a.DType, b.DType), cmp.Compare(a.Tokens, b.Tokens))
 	})
 	k := d.correction(largest.DType, "", largest.Elements)
-	c.Memory, c.Expansion = largest.Elementwise/k, largest.Expand/k
+	c.Memory, c.DequantiseRate = largest.Elementwise/k, largest.Expand/k
 	if c.Dequantise = largest.Dequantise.Times(1 / k); largest.Int8 >= 1e3 && largest.Int8 <= 1e17 {
 		c.ComputeInt8 = largest.Int8 / k
 	}

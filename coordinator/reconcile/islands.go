@@ -96,7 +96,7 @@ func (w *reconciler) noIslandReason(in *inputs) string {
 
 // placedRank returns the assignment of one rank of an island's stage.
 func placedRank(s *placement.Stage, rank int) placement.Stage {
-	t, seat := *s, s.Seats[rank]
+	t, seat := *s, s.Assignments[rank]
 	t.Node, t.Name, t.Device, t.Load = seat.Node, seat.Name, seat.Device, s.Load*s.Shares[rank]
 	if rank > 0 {
 		t.Hop = 0
@@ -107,7 +107,7 @@ func placedRank(s *placement.Stage, rank int) placement.Stage {
 // fillIsland is fillStage for the stage of an island.
 func (w *reconciler) fillIsland(out *Plan, in *inputs, s *placement.Stage, isStored bool) (savedSeconds float64, err error) {
 	var stage Stage
-	for k := range s.Seats {
+	for k := range s.Assignments {
 		placed := placedRank(s, k)
 		assignment, saved, err := w.fillAssignment(out, in, &placed, isStored, nil)
 		if err != nil {
@@ -124,10 +124,12 @@ func (w *reconciler) fillIsland(out *Plan, in *inputs, s *placement.Stage, isSto
 }
 
 // fillRank returns the footprint of one rank of an island. It clears stage.Ranks, which lists only ranks on one node.
-func (in *inputs) fillRank(stage *Stage, shape StageShape, ranks []placement.Seat) (Footprint, error) {
+func (in *inputs) fillRank(stage *Stage, shape StageShape, ranks []placement.DeviceAssignment) (Footprint, error) {
 	all := stage.Ranks
 	stage.Ranks = nil
-	rank := slices.IndexFunc(ranks, func(s placement.Seat) bool { return string(s.Node) == stage.Node && s.Device == stage.Device })
+	rank := slices.IndexFunc(ranks, func(s placement.DeviceAssignment) bool {
+		return string(s.Node) == stage.Node && s.Device == stage.Device
+	})
 	f, sized, err := RankFootprint(in.table.program, in.model.Stored, shape, all, stage.Sums, rank)
 	if err != nil {
 		return f, err
@@ -150,7 +152,7 @@ func (s *Stage) requiredAssignments() []Stage {
 func (s *Stage) copyIslandRanks(st *placement.Stage) {
 	st.Devices, st.Degree = nil, len(s.Members)
 	for _, m := range s.Members {
-		seat := placement.Seat{Node: placement.NodeID(m.Node), Name: m.Name, Device: m.Device}
+		seat := placement.DeviceAssignment{Node: placement.NodeID(m.Node), Name: m.Name, Device: m.Device}
 		if st.Devices = append(st.Devices, seat.String()); !slices.Contains(st.Island, seat.Node) {
 			st.Island = append(st.Island, seat.Node)
 		}

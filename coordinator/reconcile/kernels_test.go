@@ -282,7 +282,7 @@ func TestNumericsTokensAllowsOnlyTokens(t *testing.T) {
 			}
 		}
 		s := Propose(c.snapshot, spec).Plan.Stages[0]
-		if len(s.Members) != wantMembers || len(s.Ranks) > 0 || placement.SharedRows(s.Class) != (wantMembers > 0) {
+		if len(s.Members) != wantMembers || len(s.Ranks) > 0 || placement.IsSeqParallelClass(s.Class) != (wantMembers > 0) {
 			t.Errorf("numerics %q: %d members and %d ranks of class %s", numerics, len(s.Members), len(s.Ranks), s.Class)
 		}
 	}

@@ -61,10 +61,10 @@ func (s *Stage) isDeviceOfOtherMember(device string) bool {
 // plan's.
 func placedAssignments(p *placement.Plan) (out []placement.Stage) {
 	for i := range p.Stages {
-		for k := range p.Stages[i].Seats {
+		for k := range p.Stages[i].Assignments {
 			out = append(out, placedRank(&p.Stages[i], k))
 		}
-		if len(p.Stages[i].Seats) == 0 {
+		if len(p.Stages[i].Assignments) == 0 {
 			out = append(out, p.Stages[i])
 		}
 		for k := 1; k < len(p.Stages[i].Members); k++ {
@@ -78,9 +78,9 @@ func placedAssignments(p *placement.Plan) (out []placement.Stage) {
 func placedAssignment(s *placement.Stage, member int) placement.Stage {
 	m, t := &s.Members[member], *s
 	t.Node, t.Name, t.Device, t.Devices = m.Node, m.Name, m.Device, []string{m.Device}
-	t.Slots, t.Ring, t.Tiers, t.Rest, t.Whole = m.Slots, m.Ring, m.Tiers, m.Rest, m.Whole
+	t.Slots, t.Ring, t.Tiers, t.Offloaded, t.FitsWholeBlocks = m.Slots, m.Ring, m.Tiers, m.Offloaded, m.FitsWholeBlocks
 	t.Weights, t.Peak, t.Available = m.Weights, m.Peak, m.Available
-	t.Compute, t.Expansion, t.Stream, t.Stall, t.Hop, t.Load = m.Compute, m.Expansion, m.Stream, m.Expansion, 0, m.Load
+	t.Compute, t.DequantiseSeconds, t.Stream, t.Stall, t.Hop, t.Load = m.Compute, m.DequantiseSeconds, m.Stream, m.DequantiseSeconds, 0, m.Load
 	return t
 }
 
@@ -155,7 +155,7 @@ func (w *reconciler) sharedClass(in *inputs, members []Member) string {
 		d := w.node[members[i].Node].device(members[i].Device)
 		all, isInvariant = append(all, in.class(d)), isInvariant && in.isBatchInvariant(d)
 	}
-	return placement.SharedClass(all, isInvariant)
+	return placement.SeqParallelClass(all, isInvariant)
 }
 
 // nativeClassPrefix begins the numerics classes of the native engine, whose results do not depend on how the
@@ -178,7 +178,7 @@ func (w *reconciler) isHeadSplitInexact(in *inputs) bool {
 // one device.
 type groupCost struct {
 	memory map[string]exchangeMemory // by kind of exchange
-	lean   shares.Lean               // the weights that members other than the first can omit
+	lean   shares.MinorStreams       // the weights that members other than the first can omit
 }
 
 // exchangeMemory is one member's memory for the exchange: on its device and, if that has its own
@@ -207,7 +207,7 @@ func (t *costTable) setExchangeCosts(stored map[string]tensor.DType, as weightFo
 	for _, by := range exchanges {
 		newPartition, maxGroups := shares.New, maxHeadGroups
 		if by == placement.ExchangeHeads {
-			newPartition, maxGroups = shares.NewByHeads, shares.MostHeads
+			newPartition, maxGroups = shares.NewByHeads, shares.MaxHeadGroups
 		}
 		c, err := newPartition(t.program, maxGroups)
 		if err != nil {
@@ -218,9 +218,9 @@ func (t *costTable) setExchangeCosts(stored map[string]tensor.DType, as weightFo
 			return nil
 		}
 		m := sized.Memory()
-		t.group.memory[string(by)] = exchangeMemory{m.Sum(), m.Window, m.Eight}
+		t.group.memory[string(by)] = exchangeMemory{m.Sum(), m.Window, m.Int8KV}
 		if by != placement.ExchangeHeads {
-			if t.group.lean, err = c.Lean(t.program); err != nil {
+			if t.group.lean, err = c.MinorStreams(t.program); err != nil {
 				return err
 			}
 			continue
@@ -237,7 +237,7 @@ func (t *costTable) setExchangeCosts(stored map[string]tensor.DType, as weightFo
 	t.stored.Shards = t.packed.Shards
 	for i := range t.program.Runs {
 		r := &t.program.Runs[i]
-		q, kv := r.Attended()
+		q, kv := r.AttentionBytes()
 		spared, err := t.group.savedWeights(t.program, i, stored, as)
 		if err != nil {
 			return err
@@ -246,9 +246,9 @@ func (t *costTable) setExchangeCosts(stored map[string]tensor.DType, as weightFo
 			m     *placement.Model
 			spare tensor.Bytes
 		}{{&t.packed, spared.packed}, {&t.stored, spared.stored}} {
-			x.m.Lesser = t.group.lean.Part
+			x.m.MinorTokenFraction = t.group.lean.Part
 			b := &x.m.Runs[i].Block
-			b.Query, b.KeyValue, b.Spare = bytesOf(q), bytesOf(kv), min(bytesOf(x.spare), b.Weights)
+			b.Query, b.KeyValue, b.MinorWeights = bytesOf(q), bytesOf(kv), min(bytesOf(x.spare), b.Weights)
 		}
 	}
 	return nil

@@ -44,7 +44,7 @@ func (w *reconciler) outOfMemoryError(out *Plan, in *inputs, err error) error {
 	if in.table.storedIsSmaller || in.table.storage != "" {
 		form = formStored
 	}
-	e := placement.Refusal(w.placementProblem(in, form))
+	e := placement.NewInfeasibleError(w.placementProblem(in, form))
 	if e.Working > 0 {
 		e.LargestSize = w.largestSize(in)
 	}

@@ -260,7 +260,7 @@ func (w *reconciler) placementNode(n *Node, in *inputs, form int, slack placemen
 	out := n.basePlacement()
 	out.HasClient = in.spec.ComfyUI.isLocal(n)
 	rate, copied, has := w.readSource(in, n)
-	out.HasModel, out.Member, out.Cards, out.Ranks = has, n.canBeMember(in.dtype), true, placement.RanksAny
+	out.HasModel, out.Member, out.AllowsPerDevice, out.Ranks = has, n.canBeMember(in.dtype), true, placement.RanksAny
 	if copied {
 		out.Load = rate
 	}
@@ -285,7 +285,7 @@ func (w *reconciler) placementNode(n *Node, in *inputs, form int, slack placemen
 		}
 		c := d.basePlacement(in.dtype)
 		c.Class, c.Kernels = classWithout(in.class(d), in.dtype), in.kernelsOf(d).String()
-		c.AnyRows = in.isBatchInvariant(d)
+		c.BatchInvariant = in.isBatchInvariant(d)
 		left := saturatingSub(n.memory(d), use.devices[d.Name], in.withheld[form].devices[[2]string{n.ID, d.Name}])
 		if d.isDiscrete() {
 			gpus = true

@@ -37,7 +37,7 @@ func (p *Proposal) Ask(opt planner.Options, stored placement.DType) (*Proposal, 
 		Source: source, Objective: p.spec.Objective, Options: p.state.withClientMachine(opt, p.spec.ComfyUI), Usual: planner.UsualRequest(source.params, path.Base(p.Plan.ModelName), loras...),
 		Tables: whatif.Tables{Workload: planner.FormatWorkload(p.spec.Workload.Dims), DType: placement.DType(p.Plan.DType), Stored: stored},
 	}
-	source.proposals[liveRequest{q.Tables.Workload, q.Tables.DType, "", "", q.Objective.Word(), planner.Limits{}}] = p
+	source.proposals[liveRequest{q.Tables.Workload, q.Tables.DType, "", "", q.Objective.Format(), planner.Limits{}}] = p
 	if future := p.state.futureHolders(&p.spec); len(future) > 0 || p.spec.PrefersReplicas {
 		later := *p
 		later.snapshot.Holders, later.spec.PrefersReplicas = slices.Concat(p.snapshot.Holders, future), false
@@ -92,7 +92,7 @@ func (s *liveSource) Place(t whatif.Tables, o placement.Objective, limits planne
 	}
 	out.FileBytes = bytesIn(p.in.model.FileBytes)
 	out.Baseline = p.state.comfyUIBaseline(p.in)
-	if p.Err == nil || placement.Infeasible(p.Err) && !p.spec.isManual() {
+	if p.Err == nil || placement.IsInfeasible(p.Err) && !p.spec.isManual() {
 		out.Forms, out.TensorGroups = p.forms()
 		s.shareBudget(out.Forms)
 		out.CodedForms = func(bits int) ([]placement.Problem, error) {
@@ -131,7 +131,7 @@ func (w *reconciler) withStateBits(in *inputs, bits int) (*inputs, error) {
 
 // propose places the first proposal's spec for another request.
 func (s *liveSource) propose(t whatif.Tables, o placement.Objective, limits planner.Limits) (*Proposal, error) {
-	key := liveRequest{t.Workload, t.DType, t.Stored, t.Precision, o.Word(), limits}
+	key := liveRequest{t.Workload, t.DType, t.Stored, t.Precision, o.Format(), limits}
 	if p := s.proposals[key]; p != nil {
 		return p, nil
 	}

@@ -73,7 +73,7 @@ func TestFiguresAgreeAcrossForms(t *testing.T) {
 	}
 	r := p.Report
 	got := map[string]float64{
-		"verdict": p.Answer.Verdict.Baseline.StepSeconds, "single host": r.Single.StepSeconds, "if lost": r.IfLost[0].StepSeconds, "rival": r.Rivals[0].StepSeconds, "alternative": 0,
+		"verdict": p.Answer.Verdict.Baseline.StepSeconds, "single host": r.Single.StepSeconds, "if lost": r.IfLost[0].StepSeconds, "rival": r.Baselines[0].StepSeconds, "alternative": 0,
 	}
 	for _, a := range r.Alternatives {
 		if a.Kind == "one_host" {

@@ -158,7 +158,7 @@ func (p Prompt) describeRecorded(s Snapshot, m PromptModel, sampling routes.Samp
 		w := newIdleReconciler(s)
 		source := planner.Offline{Model: m.Recorded, Arithmetic: arithmetic.Settings{Precision: kernels.ComfyUI}}
 		source.Constraints.Numerics = placement.NumericsStable
-		source.Constraints.Cut(placement.SplitLayers)
+		source.Constraints.SetSplit(placement.SplitLayers)
 		for i := range w.nodes {
 			source.Cluster.Nodes = append(source.Cluster.Nodes, w.recordingNode(&w.nodes[i], m.ID, tables.DType, p.Machine))
 		}
@@ -178,7 +178,7 @@ func (p Prompt) describeRecorded(s Snapshot, m PromptModel, sampling routes.Samp
 func (w *reconciler) recordingNode(n *Node, file string, dtype placement.DType, client *ClientMachine) placement.Node {
 	out := n.Inventory()
 	out.HasClient, out.HasModel = client.isLocal(n), w.holderOf(file, n.ID) != nil
-	out.Cards = true
+	out.AllowsPerDevice = true
 	inputsOfNoPlan := &inputs{spec: &Spec{}}
 	use := w.usedByOthers(n.ID, inputsOfNoPlan)
 	out.RAM = max(0, out.RAM-bytesIn(use.host))

@@ -58,7 +58,7 @@ func (p *Proposal) Explain() (err error) {
 // It may fit after nodes join or change.
 func Infeasible(err error) bool {
 	var short *allocation.FitError
-	return placement.Infeasible(err) || errors.As(err, &short) || errors.Is(err, byhand.ErrNoGPU) || isPartedError(err) || errors.Is(err, errPaused) ||
+	return placement.IsInfeasible(err) || errors.As(err, &short) || errors.Is(err, byhand.ErrNoGPU) || isPartedError(err) || errors.Is(err, errPaused) ||
 		errors.Is(err, errOtherProtocol) || errors.Is(err, errSharedRAM)
 }
 
@@ -167,7 +167,7 @@ func (w *reconciler) otherDeployments(spec *Spec) (names []string) {
 func draftPlan(spec *Spec, barred []Barred) Plan {
 	p := Plan{
 		Deployment: spec.Name, DeploymentID: spec.ID, Generation: spec.Generation,
-		Model: spec.Model, Workload: spec.Workload, DType: spec.DType, Barred: barred, Fit: spec.Fit, Pair: spec.Pair, Objective: spec.Objective.Word(), KV: spec.KV,
+		Model: spec.Model, Workload: spec.Workload, DType: spec.DType, Barred: barred, Fit: spec.Fit, Pair: spec.Pair, Objective: spec.Objective.Format(), KV: spec.KV,
 		Precision: spec.planPrecision(), Recorded: spec.Recorded, PrefersReplicas: spec.PrefersReplicas, StateBits: spec.StateBits,
 		Causal: spec.Causal,
 	}
@@ -299,9 +299,9 @@ func constraintsOf(spec *Spec) placement.Constraints {
 	c := placement.Constraints{
 		Exclude: spec.Excludes, InFlight: 1,
 		Fit: placement.Fit(spec.Fit), Reserve: bytesIn(spec.Reserve), Numerics: spec.numerics(),
-		SameRows: spec.numerics() == placement.NumericsOne, KV: spec.KV,
+		BitIdentical: spec.numerics() == placement.NumericsOne, KV: spec.KV,
 	}
-	if c.Cut(spec.split()); spec.Pair != "" && c.Split == placement.SplitAuto {
+	if c.SetSplit(spec.split()); spec.Pair != "" && c.Split == placement.SplitAuto {
 		c.MaxDegree = 1 // tensor-parallel ranks cannot take turns
 	}
 	for _, p := range spec.Pins {
@@ -436,7 +436,7 @@ func (in *inputs) isFP8EncoderInF32() bool {
 	return in.spec.role() == workflow.TextEncoder && strings.HasPrefix(string(t.stored.StoredDType), "f8") && t.packed.Weights() > 2*t.stored.Weights()
 }
 
-// solveProblem calls planner.Place, and corrects the sizes in a MisfitError to those of the device. Placement
+// solveProblem calls planner.Place, and corrects the sizes in a StageTooLargeError to those of the device. Placement
 // omits a discrete GPU's overhead, and counts buffers that such a GPU keeps in RAM.
 func (w *reconciler) solveProblem(in *inputs, p *placement.Problem, form int) (*placement.Plan, error) {
 	manual := planner.Manual{Allocation: in.spec.Allocation, Compat: in.spec.Compat, VirtualVRAM: bytesIn(in.spec.VirtualVRAM)}
@@ -444,7 +444,7 @@ func (w *reconciler) solveProblem(in *inputs, p *placement.Problem, form int) (*
 	if _, ok := errors.AsType[*planner.ManualError](err); ok {
 		return nil, fmt.Errorf("%s: %w", label(in.spec), err)
 	}
-	if misfit, ok := errors.AsType[*placement.MisfitError](err); ok {
+	if misfit, ok := errors.AsType[*placement.StageTooLargeError](err); ok {
 		n := w.node[string(misfit.Stage.Node)]
 		if d := n.device(misfit.Stage.Device); d != nil && d.isDiscrete() {
 			off := -bytesIn(d.Overhead)
@@ -484,7 +484,7 @@ func describeNumerics(p *Plan) string {
 		}
 		spans[s.Class] = append(spans[s.Class], fmt.Sprintf("%d-%d", s.First, s.First+s.Blocks-1))
 	}
-	if len(classes) == 1 && placement.Shared(classes[0]) {
+	if len(classes) == 1 && placement.IsParallelClass(classes[0]) {
 		return fmt.Sprintf("stable for this plan (%s)", classes[0])
 	}
 	if len(classes) == 1 {

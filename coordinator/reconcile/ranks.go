@@ -75,7 +75,7 @@ func splitColumns(p *graph.Program, shares []float64, sums bool) *columns.Sized 
 
 // allGatherBytes returns the data that ranks exchange in a block of a run.
 func allGatherBytes(s *columns.Sized, run int) (n tensor.Bytes) {
-	for step := s.Stills(run); step < s.Steps(run); step++ {
+	for step := s.InvariantSteps(run); step < s.Steps(run); step++ {
 		for _, g := range s.Gather(run, step) {
 			n += g.Bytes
 		}
@@ -87,7 +87,7 @@ func allGatherBytes(s *columns.Sized, run int) (n tensor.Bytes) {
 // with one device. Each rank normalises whole rows and concatenates the gathered parts.
 func replicatedTraffic(s *columns.Sized, run int) placement.Bytes {
 	own := int64(0)
-	for step := s.Stills(run); step < s.Steps(run); step++ {
+	for step := s.InvariantSteps(run); step < s.Steps(run); step++ {
 		piece, err := s.Piece(run, step, 0)
 		if err != nil {
 			return 0
@@ -210,7 +210,7 @@ func (w *reconciler) noGroupReason(p *Plan, in *inputs) string {
 	}
 	asked := *in
 	asked.layersOnly = false
-	why := placement.Unshared(w.placementProblem(&asked, formPacked))
+	why := placement.WhyNotParallel(w.placementProblem(&asked, formPacked))
 	if more := w.noIslandReason(in); more != "" && in.spec.split() == placement.SplitTensor {
 		why += "; " + more
 	}

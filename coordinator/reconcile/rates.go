@@ -23,7 +23,7 @@ func (in *inputs) withMeasuredRates(c placement.Device, d *Device) placement.Dev
 	}
 	dtype := placement.DType(in.dtype)
 	c.Rates = []placement.Rate{{DType: dtype, Linear: r.Linear, Attention: r.Attention}}
-	c.Expansion, c.Memory, c.Dequantise, c.ComputeInt8 = r.Expand, r.Elementwise, r.Dequantise, r.Int8
+	c.DequantiseRate, c.Memory, c.Dequantise, c.ComputeInt8 = r.Expand, r.Elementwise, r.Dequantise, r.Int8
 	c.KernelRates = arithmetic.KernelRates(d.Trials[in.dtype], dtype, in.kernelsOf(d))
 	return c
 }

@@ -32,7 +32,7 @@ func (in *inputs) memberMemory(s *placement.Stage, d *Device) (memory exchangeMe
 	}
 	var tokens, heads []float64
 	for k, m := range s.Members {
-		tokens, heads = append(tokens, m.Share), append(heads, s.Attends(k))
+		tokens, heads = append(tokens, m.Share), append(heads, s.HeadFraction(k))
 	}
 	member := slices.IndexFunc(s.Members, func(m placement.Member) bool { return m.Node == s.Node && m.Device == s.Device })
 	buffers, err := shards.Buffers(tokens, heads, member)
@@ -58,7 +58,7 @@ func engineOf(class string) footprint.Engine {
 func expansionBytes(e footprint.Engine, l graph.Launch, stored map[string]tensor.DType) (most tensor.Bytes) {
 	for i, w := range l.Segment.Weights {
 		name, _, _ := columns.PartOf(graph.Resolve(w.Name, l.Index))
-		most = max(most, e.Expansion(w.Shape, stored[name], l.Segment.WeightDType(i)))
+		most = max(most, e.Dequantisation(w.Shape, stored[name], l.Segment.WeightDType(i)))
 	}
 	return most
 }

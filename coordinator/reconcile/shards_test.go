@@ -277,7 +277,7 @@ func TestInexactShardsNeedNumericsTokens(t *testing.T) {
 			t.Errorf("%s, by default: %v", name, err)
 		}
 		spec.Numerics = string(placement.NumericsTokens)
-		if p := Propose(h.snapshot, spec).Plan; !p.sharesTokens() || !p.Stages[0].isSharded() || !placement.SharedRows(p.Stages[0].Class) {
+		if p := Propose(h.snapshot, spec).Plan; !p.sharesTokens() || !p.Stages[0].isSharded() || !placement.IsSeqParallelClass(p.Stages[0].Class) {
 			t.Errorf("%s, with numerics tokens: %s %s", name, p.Numerics, p.Infeasible)
 		}
 	}

@@ -64,14 +64,14 @@ func Stages(p *pb.Plan) []Stage {
 			Node: s.NodeName, Address: s.Address, Stored: s.Stored, Storage: s.Storage, Kernels: s.Kernels, Tiers: tiers(s.Tiers),
 			HostPeakBytes: f.GetHostPeakBytes(), KeptBytes: f.GetKeptBytes(),
 			Stage: report.Stage{
-				Seat: seat(s.NodeName, s.Node, s.Device, s.NumericsClass, s.Slots, s.Ring, f), Pipeline: s.Pipeline,
+				DeviceAssignment: seat(s.NodeName, s.Node, s.Device, s.NumericsClass, s.Slots, s.Ring, f), Pipeline: s.Pipeline,
 				FirstBlock: s.FirstBlock, Blocks: s.Blocks, Head: s.Head, Tail: s.Tail, Stall: f.GetStallSeconds(), Hop: f.GetHopSeconds(),
 				Split: s.Split, Exchange: s.Exchange, KV: s.Kv,
 			},
 		}
 		for _, m := range s.Members {
 			v.Members = append(v.Members, Member{m.NodeName, report.Member{
-				Seat: seat(m.NodeName, m.Node, m.Device, s.NumericsClass, m.Slots, m.Ring, m.GetForecast()), Share: m.Share,
+				DeviceAssignment: seat(m.NodeName, m.Node, m.Device, s.NumericsClass, m.Slots, m.Ring, m.GetForecast()), Share: m.Share,
 			}, m.Address, m.Heads, m.Without, tiers(m.Tiers)})
 		}
 		v.Sums = s.Sums
@@ -95,10 +95,10 @@ func (s Stage) Devices() string {
 	return strings.Join(all, "+")
 }
 
-func seat(name, id, device, class string, slots, ring uint32, f *pb.StageForecast) report.Seat {
-	return report.Seat{
+func seat(name, id, device, class string, slots, ring uint32, f *pb.StageForecast) report.DeviceAssignment {
+	return report.DeviceAssignment{
 		NodeName: name, NodeID: id, Device: device, Class: class, Slots: slots, Ring: ring, PeakBytes: f.GetPeakBytes(),
-		Compute: f.GetComputeSeconds(), Expand: f.GetExpandSeconds(), Stream: f.GetStreamSeconds(), Load: f.GetLoadSeconds(),
+		Compute: f.GetComputeSeconds(), Dequantise: f.GetExpandSeconds(), Stream: f.GetStreamSeconds(), Load: f.GetLoadSeconds(),
 	}
 }
 
@@ -116,7 +116,7 @@ func tiers(all []*pb.BlockTier) []Tier {
 // Forecast is what a plan takes.
 func Forecast(f *pb.Forecast) report.Forecast {
 	return report.Forecast{
-		Step: f.GetStepSeconds(), Pair: f.GetPairSeconds(), Compute: f.GetComputeSeconds(), Expand: f.GetExpandSeconds(),
+		Step: f.GetStepSeconds(), Pair: f.GetPairSeconds(), Compute: f.GetComputeSeconds(), Dequantise: f.GetExpandSeconds(),
 		Hop: f.GetHopSeconds(), Waiting: f.GetWaitingSeconds(), Load: f.GetLoadSeconds(), Switch: f.GetSwitchSeconds(),
 		Forward: cmp.Or(f.GetForwardSeconds(), f.GetStepSeconds()), // an older coordinator has no other
 	}

@@ -128,7 +128,7 @@ func newForecastView(p *pb.Forecast) *forecastView {
 		return nil
 	}
 	f := view.Forecast(p)
-	return &forecastView{f, f.Forward, f.Pair, f.Compute, f.Expand, f.Hop, f.Waiting, f.Load, f.Switch}
+	return &forecastView{f, f.Forward, f.Pair, f.Compute, f.Dequantise, f.Hop, f.Waiting, f.Load, f.Switch}
 }
 
 type stageView struct {

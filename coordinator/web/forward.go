@@ -241,7 +241,7 @@ func (f *forwardRequest) split(g *graph.Model) error {
 	if g.Arch == families.TAEHV && f.xType != tensor.F32 {
 		return fail(CodeBadRequest, "tensor x is %v, and a decoder's packed pixels do not fit that dtype; send x as F32", f.xType)
 	}
-	step, held := families.Stepwise(g.Arch), len(f.conditioning)
+	step, held := families.StepInputs(g.Arch), len(f.conditioning)
 	declared := map[string]bool{}
 	for _, v := range g.Inputs {
 		declared[v.Name] = v.PerStep
@@ -262,7 +262,7 @@ func (f *forwardRequest) split(g *graph.Model) error {
 }
 
 // make has the family make the inputs of the step of what the program gave.
-func (f *forwardRequest) make(step arch.Stepwise) error {
+func (f *forwardRequest) make(step arch.StepInputs) error {
 	if step.Inputs == nil {
 		return nil
 	}
@@ -372,7 +372,7 @@ func (f *forwardRequest) words(rules inputRules, blob map[string]tensor.Shape) (
 	if err := namedInputs(g, shapes); err != nil {
 		return nil, err
 	}
-	words, err := g.Words(shapes)
+	words, err := g.InferRequest(shapes)
 	if err != nil {
 		return nil, &Error{CodeBadRequest, err.Error(), nil}
 	}

@@ -72,7 +72,7 @@ func TestInputsOfEveryStep(t *testing.T) {
 
 // A family may make the inputs of a step of what the client sends.
 func TestInputsThatTheFamilyMakes(t *testing.T) {
-	step := arch.Stepwise{Given: []string{"mask"}, Inputs: func(given map[string]arch.Input) (map[string]arch.Input, error) {
+	step := arch.StepInputs{Names: []string{"mask"}, Inputs: func(given map[string]arch.Input) (map[string]arch.Input, error) {
 		if given["mask"].Values == nil {
 			return nil, errors.New("no mask")
 		}

@@ -103,7 +103,7 @@ func (r inputRules) addMethod(words map[string]int64, name string) error {
 	if words[refMethodWord] == 0 { // the default, and graphs with one method do not have the word
 		delete(words, refMethodWord)
 	}
-	if name == "" || r.traits.References.Most == 0 || r.traits.IgnoresReferences(true) {
+	if name == "" || r.traits.References.Max == 0 || r.traits.IgnoresReferences(true) {
 		return nil
 	}
 	method, err := r.traits.References.Method(name)

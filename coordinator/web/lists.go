@@ -278,11 +278,11 @@ func (s *Server) model(w http.ResponseWriter, r *http.Request, _ Client) error {
 		v.Latent, v.Unpadded, v.AnyPooled = &t.Latent, t.Unpadded, t.AnyPooled
 		maps.Copy(v.UNetConfig, t.UNetConfig)
 		v.References = append(v.References, t.References.Methods...)
-		v.Asked, v.OtherMethod, v.ConnectedWidth = t.References.Asked, t.References.Other, t.ConnectedWidth
+		v.Asked, v.OtherMethod, v.ConnectedWidth = t.References.NeedsMethod, t.References.Fallback, t.ConnectedWidth
 		v.UnsupportedMethods = append(v.UnsupportedMethods, t.References.Unsupported...)
-		v.Unread = append(v.Unread, t.Unread...)
-		v.Prepares = append(v.Prepares, t.Prepares...)
-		v.Step = append(v.Step, t.Step.Given...)
+		v.Unread = append(v.Unread, t.IgnoredInputs...)
+		v.Prepares = append(v.Prepares, t.PrepareMethods...)
+		v.Step = append(v.Step, t.Step.Names...)
 		stored = p.Names().Shapes
 	}
 	if g, err := wire.FromProto(m.Record.Graph); m.Record.Graph != nil && err == nil {
@@ -305,7 +305,7 @@ func (s *Server) model(w http.ResponseWriter, r *http.Request, _ Client) error {
 // inputViews are the inputs that a client gives: those that the family makes itself
 // are not its concern.
 func inputViews(g *graph.Model) []inputView {
-	out, step := []inputView{}, families.Stepwise(g.Arch)
+	out, step := []inputView{}, families.StepInputs(g.Arch)
 	for _, in := range g.Inputs {
 		if in.PerStep && step.Inputs != nil && !step.Takes(in.Name) {
 			continue

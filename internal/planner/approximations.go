@@ -102,7 +102,7 @@ func (p *Placed) withParallelSteps(devices []workflow.Device, r Request) *Placed
 		*problem = workflow.OnDevices(*problem, devices)
 		problem.Objective = placement.Objective{Kind: placement.ObjectiveBatch, Size: 2 * r.forwards()}
 		problem.Constraints.Numerics, problem.Constraints.KV = placement.NumericsOne, ""
-		problem.Constraints.Cut(placement.SplitLayers)
+		problem.Constraints.SetSplit(placement.SplitLayers)
 	})
 	if err != nil || len(plan.Pipelines) < 2 {
 		return nil

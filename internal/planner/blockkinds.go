@@ -71,11 +71,11 @@ func ClusterBlocks(runs []placement.Run) []int {
 		}
 	}
 	for len(all) > maxBlockKinds {
-		a, b, least := 0, 1, math.Inf(1)
+		a, b, minimum := 0, 1, math.Inf(1)
 		for i := range all {
 			for k := range i {
-				if cost := all[k].mergeCost(all[i]); cost < least {
-					a, b, least = k, i, cost
+				if cost := all[k].mergeCost(all[i]); cost < minimum {
+					a, b, minimum = k, i, cost
 				}
 			}
 		}
@@ -98,12 +98,12 @@ func meanCost(runs []placement.Run, kinds []int, kind int) (c placement.Cost) {
 	for i, r := range runs {
 		if b := r.Block; kinds[i] == kind {
 			n++
-			c.Weights, c.Expansion, c.Elementwise = c.Weights+b.Weights, c.Expansion+b.Expansion, c.Elementwise+b.Elementwise
+			c.Weights, c.DequantiseBytes, c.Elementwise = c.Weights+b.Weights, c.DequantiseBytes+b.DequantiseBytes, c.Elementwise+b.Elementwise
 			c.Linear, c.Attention, c.Issue = c.Linear+b.Linear, c.Attention+b.Attention, c.Issue+b.Issue
 			c.Scratch, c.Staging = max(c.Scratch, b.Scratch), max(c.Staging, b.Staging)
 		}
 	}
-	c.Weights, c.Expansion, c.Elementwise = (c.Weights+n-1)/n, c.Expansion/n, c.Elementwise/n
+	c.Weights, c.DequantiseBytes, c.Elementwise = (c.Weights+n-1)/n, c.DequantiseBytes/n, c.Elementwise/n
 	c.Linear, c.Attention, c.Issue = c.Linear/float64(n), c.Attention/float64(n), c.Issue/float64(n)
 	return c
 }

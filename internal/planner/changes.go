@@ -22,7 +22,7 @@ func (q *Question) compare(base *Placed, tables whatif.Tables, o placement.Objec
 	scenario.Problem.Objective = o
 	opt := editOptions(scenario.Problem, base.Setup)
 	opt.Place = func(s whatif.Scenario, changes []string) (*placement.Plan, error) {
-		if len(changes) == 0 && o.Word() == base.Forms[0].Objective.Word() {
+		if len(changes) == 0 && o.Format() == base.Forms[0].Objective.Format() {
 			return base.Plan, base.Err
 		}
 		placed := base
@@ -84,7 +84,7 @@ func applyChanges(p placement.Problem, changes []string, setup arithmetic.Setup)
 func editOptions(p placement.Problem, setup arithmetic.Setup) whatif.Options {
 	// A live cluster expects a GPU to keep its output bit-identical under sequence parallelism until a test fails.
 	anyRows := slices.ContainsFunc(p.Nodes, func(n placement.Node) bool {
-		return slices.ContainsFunc(n.Devices, func(d placement.Device) bool { return d.AnyRows })
+		return slices.ContainsFunc(n.Devices, func(d placement.Device) bool { return d.BatchInvariant })
 	})
 	return whatif.Options{
 		Device: func(name string) (placement.Device, error) {
@@ -93,7 +93,7 @@ func editOptions(p placement.Problem, setup arithmetic.Setup) whatif.Options {
 				return placement.Device{}, err
 			}
 			d := e.Device("")
-			d.AnyRows = anyRows
+			d.BatchInvariant = anyRows
 			if setup.Work.DType == "" { // the plain rates
 				return d, nil
 			}

@@ -60,9 +60,9 @@ func UsualRequest(p arch.Params, name string, loras ...string) Usual {
 		u.Workload = WithDefaults(fmt.Sprintf("%dx%d", published.Workload["width"], published.Workload["height"]), words)
 	}
 	words := strings.FieldsFunc(strings.ToLower(name), func(r rune) bool { return r < 'a' || r > 'z' })
-	u.Reference = p.Traits().References.Most > 0 && (slices.Contains(words, "edit") || slices.Contains(words, "kontext"))
+	u.Reference = p.Traits().References.Max > 0 && (slices.Contains(words, "edit") || slices.Contains(words, "kontext"))
 	if experts := p.Traits().Experts; experts != nil { // WAN 2.1 has the same shapes, so the name decides
-		u.IsPair = strings.HasPrefix(published.Name, "wan2.2") || experts.Which(name) >= 0
+		u.IsPair = strings.HasPrefix(published.Name, "wan2.2") || experts.ForFile(name) >= 0
 	}
 	switch {
 	case u.Reference && published.Name == "qwen-image":

@@ -153,7 +153,7 @@ func smallestCluster(t *testing.T, model string) string {
 		q := question(t, model, nodes)
 		q.Verdict = false
 		r, err := planner.Answer(q)
-		if placement.Infeasible(err) {
+		if placement.IsInfeasible(err) {
 			continue
 		}
 		if err != nil {

@@ -51,7 +51,7 @@ func (c *comparison) restrict(kind placement.ObjectiveKind, split placement.Spli
 	return func(p *placement.Problem) {
 		p.Objective = placement.Objective{Kind: kind}
 		p.Constraints.Pins, p.Constraints.Allocation = nil, nil
-		if p.Constraints.Cut(split); c.isPair {
+		if p.Constraints.SetSplit(split); c.isPair {
 			p.Constraints.MaxDegree = 1
 		}
 		*p = c.limits.Apply(*p)

@@ -65,7 +65,7 @@ func (p *Placed) restrictToLoader(isPair bool) {
 func assumeBatchInvariance(nodes []placement.Node) {
 	for _, n := range nodes {
 		for i := range n.Devices {
-			n.Devices[i].AnyRows = true
+			n.Devices[i].BatchInvariant = true
 		}
 	}
 }
@@ -78,7 +78,7 @@ func numericsCondition(plan *placement.Plan, c placement.Constraints) (note, cav
 		needsAny  = "This speed needs a deployment with --numerics any, which changes the output slightly. " +
 			"In ComfyUI, only the route All together asks for that."
 	)
-	sharesColumns := func(s placement.Stage) bool { return placement.SharedColumns(s.Class) }
+	sharesColumns := func(s placement.Stage) bool { return placement.IsTensorParallelClass(s.Class) }
 	isTensorForced := c.Split == placement.SplitTensor || c.Split == placement.SplitSums
 	switch {
 	case slices.ContainsFunc(plan.Stages, sharesColumns) && !isTensorForced:
@@ -109,5 +109,5 @@ func needsInvarianceTest(s placement.Stage) bool {
 	if s.Split != placement.SplitTokens || len(s.Members) == 0 {
 		return false
 	}
-	return placement.SharedRows(placement.SharedClass([]string{s.Members[0].Class}, false))
+	return placement.IsSeqParallelClass(placement.SeqParallelClass([]string{s.Members[0].Class}, false))
 }

@@ -132,11 +132,11 @@ func Nodes(plan *placement.Plan) []string {
 		for _, m := range s.Members {
 			add(m.Name, m.Tiers)
 		}
-		for _, seat := range s.Seats {
+		for _, seat := range s.Assignments {
 			add(seat.Name, nil)
 		}
 		for _, id := range s.Island {
-			if len(s.Seats) == 0 {
+			if len(s.Assignments) == 0 {
 				add(string(id), nil) // an island of a cluster file
 			}
 		}

@@ -81,7 +81,7 @@ func (s *Offline) placeWithKernels(t whatif.Tables, o placement.Objective, limit
 	plan, form, err := Fastest(len(forms), func(i int) (*placement.Plan, error) {
 		return Place(&forms[i], s.Manual, placement.Options{SkipLosses: detail != Explained})
 	})
-	if err != nil && !placement.Infeasible(err) {
+	if err != nil && !placement.IsInfeasible(err) {
 		return nil, err
 	}
 	if detail != Brief {
@@ -155,7 +155,7 @@ func (s *Offline) problems(t whatif.Tables, o placement.Objective, setup arithme
 
 // asDeployed returns a source that counts the memory of discrete GPUs as a live cluster does, or s if that changes nothing.
 func (s *Offline) asDeployed() *Offline {
-	isDiscrete := func(d placement.Device) bool { return d.Kind == placement.KindGPU && !d.InRAM }
+	isDiscrete := func(d placement.Device) bool { return d.Kind == placement.KindGPU && !d.UnifiedMemory }
 	computesInRAM := func(n placement.Node) bool { return len(n.Devices) > 0 && !slices.ContainsFunc(n.Devices, isDiscrete) }
 	if m, ok := s.Model.(interface{ OnDiscreteGPUs() Model }); ok && !s.Manual.isSet() && !slices.ContainsFunc(s.Cluster.Nodes, computesInRAM) {
 		out := *s
@@ -193,7 +193,7 @@ func (s *Offline) problem(t whatif.Tables, o placement.Objective, setup arithmet
 }
 
 func (s *Offline) notes(p placement.Problem, plan *placement.Plan) (notes []string) {
-	if why := plan.NotNarrow(); p.Constraints.KV != "" && why != "" {
+	if why := plan.Int8KVNote(); p.Constraints.KV != "" && why != "" {
 		notes = append(notes, why)
 	}
 	if note := plan.UnusedStateNote(); note != "" {

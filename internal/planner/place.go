@@ -126,7 +126,7 @@ func Fastest(forms int, place func(form int) (*placement.Plan, error)) (best *pl
 		case failure == nil && (best == nil || isFasterForm(plan, best)):
 			best, form, err = plan, i, nil
 		case failure == nil || best != nil:
-		case !placement.Infeasible(failure):
+		case !placement.IsInfeasible(failure):
 			return nil, i, failure
 		default:
 			form, err = i, failure

@@ -60,7 +60,7 @@ func (p *Published) Defaults(t whatif.Tables) whatif.Tables {
 	if d.Frames > 1 {
 		words["frames"] = int64(d.Frames)
 	}
-	maps.Copy(words, d.More)
+	maps.Copy(words, d.Extra)
 	t.Workload = WithDefaults(cmp.Or(t.Workload, fmt.Sprintf("%dx%d", d.Width, d.Height)), words)
 	t.DType = cmp.Or(t.DType, "bf16")
 	t.Stored = cmp.Or(t.Stored, p.Stored, t.DType)
@@ -84,18 +84,18 @@ func (p *Published) Table(t whatif.Tables, size int) (placement.Model, int, erro
 	}
 	w := blocktable.Workload{
 		Width: int(words["width"]), Height: int(words["height"]), Frames: int(words["frames"]), Batch: max(1, int(words["batch"])) * size,
-		Text: int(words["text_tokens"]), Mask: words["attention_mask"] > 0, More: maps.Clone(words), Compute: t.DType, Stored: t.Stored,
+		Text: int(words["text_tokens"]), Mask: words["attention_mask"] > 0, Extra: maps.Clone(words), Compute: t.DType, Stored: t.Stored,
 	}
 	for _, word := range []string{"width", "height", "frames", "batch", "text_tokens", "attention_mask"} {
-		delete(w.More, word)
+		delete(w.Extra, word)
 	}
 	for i := range maxRefs {
 		width, height := referenceWords(i)
 		if words[width] > 0 {
 			w.References = append(w.References, blocktable.Size{Width: int(words[width]), Height: int(words[height])})
 		}
-		delete(w.More, width)
-		delete(w.More, height)
+		delete(w.Extra, width)
+		delete(w.Extra, height)
 	}
 	g, err := codedstate.Rewrite(p.Known.Graph(), t.StateBits)
 	if err != nil {

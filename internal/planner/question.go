@@ -176,7 +176,7 @@ func Answer(q Question) (*Report, error) {
 		return nil, err
 	}
 	budget := placed.Problem.Budget
-	planCuts := budget.Cuts()
+	planCuts := budget.Truncations()
 	out, err := q.describe(placed)
 	if canceled := budget.Err(); canceled != nil {
 		return nil, canceled
@@ -184,7 +184,7 @@ func Answer(q Question) (*Report, error) {
 	if out != nil && planCuts > 0 {
 		out.CutShort = append(out.CutShort, CutPlan)
 	}
-	if out != nil && budget.Cuts() > planCuts {
+	if out != nil && budget.Truncations() > planCuts {
 		out.CutShort = append(out.CutShort, CutComparisons)
 	}
 	return out, err
@@ -213,7 +213,7 @@ func (q *Question) describe(placed *Placed) (out *Report, err error) {
 	if q.VerdictSource != nil {
 		q.Source = q.VerdictSource
 	}
-	if usual, step := q.usualTables(), q.stepObjective(); q.VerdictSource != nil || usual.Workload != tables.Workload || step.Word() != objective.Word() {
+	if usual, step := q.usualTables(), q.stepObjective(); q.VerdictSource != nil || usual.Workload != tables.Workload || step.Format() != objective.Format() {
 		if placed, err = q.Source.Place(usual, step, q.Limits, Brief); err != nil {
 			placed = &Placed{Err: err} // the plan above stays valid
 		}
@@ -230,10 +230,10 @@ func (p *Placed) Report(queue, explain bool) (*report.Report, error) {
 		newReport = report.New
 	}
 	r, err := newReport(p.Problem, p.Plan, report.Options{
-		Queue: queue || explain, Alternatives: explain, Rivals: explain, Sensitivity: explain, Variants: p.Variants, Place: p.placeVariation,
+		Queue: queue || explain, Alternatives: explain, Baselines: explain, Sensitivity: explain, Variants: p.Variants, Place: p.placeVariation,
 	})
 	if !isBrowser && err == nil && explain {
-		err = p.improveRivals(r.Rivals)
+		err = p.improveRivals(r.Baselines)
 	}
 	if err != nil {
 		return nil, err

@@ -35,7 +35,7 @@ func SpeedupOf(plan *placement.Plan, forms func() []placement.Problem) Speedup {
 		alone, err := placeForms(problems, func(p *placement.Problem) {
 			p.Nodes = slices.DeleteFunc(slices.Clone(p.Nodes), func(n placement.Node) bool { return n.Label() != name })
 			p.Links, p.Groups, p.Constraints.Pins, p.Constraints.Allocation = nil, nil, nil, nil
-			p.Constraints.Cut(placement.SplitAuto)
+			p.Constraints.SetSplit(placement.SplitAuto)
 		})
 		if err == nil && (best == nil || alone.StepSeconds < best.StepSeconds) {
 			f := report.NewForecast(alone)

@@ -155,7 +155,7 @@ func (u *UNet) Table(t whatif.Tables, size int) (placement.Model, int, error) {
 			Elementwise: scaled(b.elementwise), Scratch: scaled(b.boundary + liveResults*b.largest), Issue: recording.IssueSeconds(b.operations),
 		}
 		if weights := b.parameters * placement.Bytes(storedBytes) / placement.Bytes(storedElements); weights < c.Weights {
-			c.Weights, c.Staging, c.Expansion = weights, c.Weights, c.Weights
+			c.Weights, c.Staging, c.DequantiseBytes = weights, c.Weights, c.Weights
 		}
 		m.Runs = append(m.Runs, placement.Run{Name: b.name, Count: 1, Boundary: scaled(b.boundary), Block: c})
 		m.MinStep += recording.ReplaySeconds(b.operations)

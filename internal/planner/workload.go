@@ -23,8 +23,8 @@ const (
 
 var errExtent = fmt.Errorf("use 1 to %d", maxExtent)
 
-// familyWords caches [families.Words], which builds the graph of every published model.
-var familyWords = sync.OnceValue(families.Words)
+// familyWords caches [families.RequestParams], which builds the graph of every published model.
+var familyWords = sync.OnceValue(families.RequestParams)
 
 // ParseWorkload reads WxH[,frames=N][,tokens=N][,batch=N][,ref=WxH]…[,mask=1][,in_flight=N]
 // into the words of a model's dimensions; inFlight is 0 where it is not given.

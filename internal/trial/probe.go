@@ -80,7 +80,7 @@ func dequantisedFormats() []tensor.DType {
 
 // segment returns the probe for a share of the tokens. A nil kernel selects the reference arithmetic.
 func (p *probe) segment(k *kernels.Kernel, tokens int64) (*graph.Segment, error) {
-	s, err := graph.Alone("trial."+string(p.role), p.graph(tokens), nil, p.dtype)
+	s, err := graph.SpecialiseGraph("trial."+string(p.role), p.graph(tokens), nil, p.dtype)
 	if err != nil || k == nil {
 		return s, err
 	}

@@ -18,9 +18,9 @@ type Experts struct {
 	Words    [2]string // the words that identify them in file names: high and low
 }
 
-// Which returns the model that a file's name or folder stands for: 0, 1, or -1 if
+// ForFile returns the model that a file's name or folder stands for: 0, 1, or -1 if
 // neither shows it.
-func (e *Experts) Which(file string) int {
+func (e *Experts) ForFile(file string) int {
 	for _, part := range slices.Backward(strings.FieldsFunc(file, func(r rune) bool { return r == '/' || r == '\\' })) {
 		if m := e.find(part); m.certainty >= separateWord {
 			return m.which
@@ -42,12 +42,12 @@ func (e *Experts) Other(file string) string {
 	return strings.ToLower(file[:m.from] + e.Words[1-m.which] + file[m.to:])
 }
 
-// Meant returns the model that a LoRA is for, by its name and those of all LoRAs
+// ForLoRA returns the model that a LoRA is for, by its name and those of all LoRAs
 // given with it, or -1 for both. The word may describe the subject, as in low_poly.
 // It therefore counts only if no other word follows, or if the LoRA for the other
 // model is given too.
-func (e *Experts) Meant(lora string, all []string) int {
-	which := e.Which(lora)
+func (e *Experts) ForLoRA(lora string, all []string) int {
+	which := e.ForFile(lora)
 	other := e.Other(lora)
 	if which < 0 || slices.ContainsFunc(all, func(name string) bool { return strings.ToLower(name) == other }) {
 		return which

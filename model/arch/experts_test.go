@@ -33,7 +33,7 @@ func TestExpertsByName(t *testing.T) {
 		"low-light.high.noise.gguf":                           {0, "low-light.low.noise.gguf"},
 		"":                                                    {-1, ""},
 	} {
-		if got := e.Which(path); got != want.which {
+		if got := e.ForFile(path); got != want.which {
 			t.Errorf("%s: %d, want %d", path, got, want.which)
 		}
 		if base := path[max(lastSlash(path), 0):]; e.Other(base) != want.other {
@@ -50,11 +50,11 @@ func TestExpertsOfALoRA(t *testing.T) {
 		"orbitWan22_i2vHigh.safetensors": 0, "orbit_lowV2.safetensors": 1, "HighHeelsV2.safetensors": -1, "myLowPoly.safetensors": -1,
 		"low_poly.safetensors": -1, "high-heels_14B.safetensors": -1, "low_poly_high_noise.safetensors": 0, "style.safetensors": -1,
 	} {
-		if got := e.Meant(name, []string{name}); got != want {
+		if got := e.ForLoRA(name, []string{name}); got != want {
 			t.Errorf("%s: %d, want %d", name, got, want)
 		}
 	}
-	if got := e.Meant("X_HIGH_Fast.gguf", []string{"X_HIGH_Fast.gguf", "x_Low_fast.gguf"}); got != 0 {
+	if got := e.ForLoRA("X_HIGH_Fast.gguf", []string{"X_HIGH_Fast.gguf", "x_Low_fast.gguf"}); got != 0 {
 		t.Errorf("beside its like: %d", got)
 	}
 }

@@ -13,9 +13,9 @@ import (
 // of a tensor name. One that ends in a dot or an underscore matches the beginning. Any other marker matches a
 // whole name.
 type Foreign struct {
-	Name    string
-	Markers []string // all must be present
-	Alone   bool     // Name already gives the fix, so the error omits the nearest architecture
+	Name        string
+	Markers     []string // all must be present
+	OmitNearest bool     // Name already gives the fix, so the error omits the nearest architecture
 }
 
 func (f Foreign) matches(names []string) bool {
@@ -59,7 +59,7 @@ func (k Known) refuse(own map[string]Tensor) error {
 	switch {
 	case !known:
 		return Unsupported("family", "unknown architecture (%d tensors: %s); %s", len(names), list(names), nearest(names, k.Families))
-	case f.Alone:
+	case f.OmitNearest:
 		return Unsupported("family", "this is %s", f.Name)
 	}
 	return Unsupported("family", "this is %s; %s", f.Name, nearest(names, k.Families))

@@ -20,7 +20,7 @@ const (
 	// ConnectedText is the input that takes text which has already passed the model's text
 	// connectors, in place of context. Only models with connectors have it.
 	ConnectedText = "connected_context"
-	// ReferenceLatents is ComfyUI's name for all of the inputs ref.K, as Traits.Unread lists it.
+	// ReferenceLatents is ComfyUI's name for all of the inputs ref.K, as Traits.IgnoredInputs lists it.
 	ReferenceLatents = "ref_latents"
 
 	textInput   = "context"
@@ -35,7 +35,7 @@ func (r References) Method(name string) (int64, error) {
 	}
 	i := slices.Index(r.Methods, name)
 	if i < 0 && !slices.Contains(r.Unsupported, name) {
-		i = slices.Index(r.Methods, r.Other)
+		i = slices.Index(r.Methods, r.Fallback)
 	}
 	if i < 0 {
 		return 0, fmt.Errorf("reference method %s is not supported for this model; use one of %s", Quote(name), strings.Join(r.Methods, ", "))
@@ -46,7 +46,7 @@ func (r References) Method(name string) (int64, error) {
 // IgnoresReferences reports whether the model computes as if a request had no reference
 // latents. hasMethod is whether the request names a reference method.
 func (t Traits) IgnoresReferences(hasMethod bool) bool {
-	return slices.Contains(t.Unread, ReferenceLatents) || t.References.Asked && !hasMethod
+	return slices.Contains(t.IgnoredInputs, ReferenceLatents) || t.References.NeedsMethod && !hasMethod
 }
 
 // IgnoresInput reports whether ComfyUI's class of the model accepts an input and makes no
@@ -61,7 +61,7 @@ func (t Traits) IgnoresInput(g *graph.Model, name string) bool {
 			return false
 		}
 	}
-	return slices.Contains(t.Unread, name)
+	return slices.Contains(t.IgnoredInputs, name)
 }
 
 // AdaptInputs returns a request's inputs as the graph g takes them. It drops the inputs

@@ -10,15 +10,15 @@ import "strings"
 // models.
 func RefuseRelatives(own map[string]Tensor, all [][2]string, runs string) error {
 	for _, r := range all {
-		if Has(own, r[0]) {
+		if HasPrefix(own, r[0]) {
 			return Unsupported("variant", "this is %s; %s", r[1], runs)
 		}
 	}
 	return nil
 }
 
-// Has reports whether any tensor's name begins with prefix.
-func Has(own map[string]Tensor, prefix string) bool {
+// HasPrefix reports whether any tensor's name begins with prefix.
+func HasPrefix(own map[string]Tensor, prefix string) bool {
 	for name := range own {
 		if strings.HasPrefix(name, prefix) {
 			return true

@@ -50,7 +50,7 @@ func (f File) Rename(title string, sources map[string]Source) (File, error) {
 			used[s.Tensor] = true
 			from := f.Prefix + s.Tensor
 			if copied {
-				from = quantised.As(d, from)
+				from = quantised.CopyName(d, from)
 			}
 			sources[name].Slices[i].Tensor = from
 		}

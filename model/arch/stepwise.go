@@ -15,25 +15,25 @@ type Input struct {
 	Values []float32
 }
 
-// Stepwise describes the inputs that are sent with every sampling step, in addition to x and timestep. It is the
+// StepInputs describes the inputs that are sent with every sampling step, in addition to x and timestep. It is the
 // same for all models of a family, except that some have fewer entries in Given.
-type Stepwise struct {
-	// Given lists the optional tensors that clients send with every step. They have the names of ComfyUI's
+type StepInputs struct {
+	// Names lists the optional tensors that clients send with every step. They have the names of ComfyUI's
 	// conditions and transformer_options, such as denoise_mask and sample_sigmas (the noise levels of the whole
 	// run). An element of a list or dictionary follows a dot, so "ref_audio" also covers ref_audio.tokens. Latents
 	// that are sampled together are x, x.1 and so on, with timestep, timestep.1 and so on.
-	Given []string
+	Names []string
 	// Inputs converts these tensors, x and timestep to all per-step inputs of the graph. It is nil if the graph
 	// takes them unchanged.
 	Inputs func(given map[string]Input) (map[string]Input, error)
 }
 
 // Takes reports whether the named tensor is listed in Given, or is an x or timestep that Inputs converts.
-func (s Stepwise) Takes(name string) bool {
+func (s StepInputs) Takes(name string) bool {
 	if s.Inputs != nil && (name == "x" || name == "timestep") {
 		return true
 	}
-	for _, g := range s.Given {
+	for _, g := range s.Names {
 		if name == g || len(name) > len(g) && name[:len(g)] == g && name[len(g)] == '.' {
 			return true
 		}
@@ -42,7 +42,7 @@ func (s Stepwise) Takes(name string) bool {
 }
 
 // Make checks that each tensor's values match its shape, and applies Inputs if it is set.
-func (s Stepwise) Make(given map[string]Input) (map[string]Input, error) {
+func (s StepInputs) Make(given map[string]Input) (map[string]Input, error) {
 	for _, name := range SortedKeys(given) {
 		in := given[name]
 		if n, err := in.Shape.Elements(); err != nil || n != int64(len(in.Values)) {

@@ -49,7 +49,7 @@ func refuseQuantised(own map[string]Tensor) error {
 		var why *quantised.Refusal
 		switch {
 		case !errors.As(own[name].Refused, &why):
-		case why.Sound:
+		case why.Unsupported:
 			return Unsupported("quantised", "%v", why)
 		default:
 			return Malformed("quantised", "%v", why)

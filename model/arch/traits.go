@@ -18,19 +18,19 @@ import (
 // request. Any other input that Step does not name comes from text encoders.
 type Traits struct {
 	Latent Latent
-	Step   Stepwise
-	// Together returns the shapes of the latents x.1, x.2 and so on that are sampled with x, for a video of this
+	Step   StepInputs
+	// JointLatents returns the shapes of the latents x.1, x.2 and so on that are sampled with x, for a video of this
 	// many frames. The graph's output is then [B,1,n], the concatenation of x and these latents. It is nil if the
 	// model samples only x.
-	Together func(frames int) []tensor.Shape
-	Heads    int64 // attention heads, which tensor parallelism divides
+	JointLatents func(frames int) []tensor.Shape
+	Heads        int64 // attention heads, which tensor parallelism divides
 	// Shift is the default shift of the noise levels. Levels returns the levels that the model was trained with.
-	Shift      float64
-	Levels     func(shift float64) *sampling.Levels
-	Beside     Beside
-	Given      []Given
-	References References
-	Experts    *Experts // the pair to which this model may belong, or nil
+	Shift        float64
+	Levels       func(shift float64) *sampling.Levels
+	Concat       ConcatInput
+	VisualInputs []VisualInput
+	References   References
+	Experts      *Experts // the pair to which this model may belong, or nil
 	// Reversed is set if diffusers' class of the model takes 1-sigma as its timestep and predicts the image minus
 	// the noise. Both are the reverse of the graph.
 	Reversed bool
@@ -38,18 +38,18 @@ type Traits struct {
 	Unguided bool
 	// Unpadded is set if the text must not contain the rows that the encoder's attention_mask marks as padding.
 	Unpadded bool
-	// Unread lists inputs that the upstream model accepts but ignores. ComfyUI and the golden cases still pass
+	// IgnoredInputs lists inputs that the upstream model accepts but ignores. ComfyUI and the golden cases still pass
 	// them.
-	Unread []string
+	IgnoredInputs []string
 	// AnyPooled is whether the model accepts the pooled vector y of any text encoder. The first
 	// columns of a wider one count. Clients send zeros for an encoder that returns none.
 	AnyPooled bool
 	// ConnectedWidth is the width of text that has passed the family's text connectors, or
 	// 0 if the family has none. See ConnectedText.
 	ConnectedWidth int64
-	// Prepares lists the methods of ComfyUI's model class that preprocess the text once per run. The graph does
+	// PrepareMethods lists the methods of ComfyUI's model class that preprocess the text once per run. The graph does
 	// that work itself, so the node pack's versions pass the text through.
-	Prepares []string
+	PrepareMethods []string
 	// Workload has default request parameters, which extend or override those of families.Workload.
 	Workload   map[string]int64
 	Companions Companions
@@ -93,8 +93,8 @@ func (l Latent) Shape(width, height, frames int) tensor.Shape {
 	return s
 }
 
-// Form returns Shape as a formula, for messages.
-func (l Latent) Form() string {
+// ShapeFormula returns Shape as a formula, for messages.
+func (l Latent) ShapeFormula() string {
 	time := ""
 	switch {
 	case l.Frames == 1:
@@ -113,9 +113,9 @@ func (l Latent) channel(n int, z []float32, f func(c int, values []float32)) {
 	}
 }
 
-// In maps z, n latents, to the model's space, in place. All-zero latents, which
+// FromVAE maps z, n latents, to the model's space, in place. All-zero latents, which
 // mean "none", stay zero.
-func (l Latent) In(n int, z []float32) {
+func (l Latent) FromVAE(n int, z []float32) {
 	zero := true
 	for _, v := range z {
 		zero = zero && v == 0
@@ -138,8 +138,8 @@ func (l Latent) In(n int, z []float32) {
 	}
 }
 
-// Out maps x, n latents, back to the VAE's space, in place.
-func (l Latent) Out(n int, x []float32) {
+// ToVAE maps x, n latents, back to the VAE's space, in place.
+func (l Latent) ToVAE(n int, x []float32) {
 	if len(l.Means) > 0 {
 		l.channel(n, x, func(c int, x []float32) {
 			mean, deviation := float32(l.Means[c]), float32(l.Deviations[c])
@@ -155,42 +155,42 @@ func (l Latent) Out(n int, x []float32) {
 	}
 }
 
-// Beside describes the input concat, which a model takes with the noise: an image's latent, and channels that are
+// ConcatInput describes the input concat, which a model takes with the noise: an image's latent, and channels that are
 // made from a mask.
-type Beside struct {
+type ConcatInput struct {
 	Channels int64 // of latents and mask together; 0 if the model has no such input
 	Latents  int64 // number of consecutive latents; 0 means 1
 	// Mask converts a pixel mask [n,1,height,width] to the channels [n,…,h,w] that follow the image's. It is nil
 	// if the model takes no mask.
 	Mask func(mask []float32, n, h, w int) []float32
-	// Cells is set if the mask has the latent's resolution, [n,1,frames,h,w]. Its channels then come before those
-	// of the last latent, or after them if Behind is set.
-	Cells, Behind bool
+	// LatentMask is set if the mask has the latent's resolution, [n,1,frames,h,w]. Its channels then come before those
+	// of the last latent, or after them if MaskLast is set.
+	LatentMask, MaskLast bool
 }
 
-// Given is an input that is made from images or videos, other than concat and the references.
-type Given struct {
+// VisualInput is an input that is made from images or videos, other than concat and the references.
+type VisualInput struct {
 	Name    string  // of the input
 	Latents int64   // number of latents, in the format of x, with which its channels begin
-	Usual   float32 // default value of every element; 0 if there is no default
+	Default float32 // default value of every element; 0 if there is no default
 }
 
 // References describes the latents of reference images, which are the inputs ref.0, ref.1 and so on.
 type References struct {
-	Most    int      // maximum number; 0 if the model takes none
+	Max     int      // maximum number; 0 if the model takes none
 	Methods []string // ComfyUI's names for the ways to position them, indexed by the parameter ref_method
-	// Asked is set if the upstream model uses references only when a method is named.
-	Asked bool
-	// Other is the method that ComfyUI uses for a name that it does not know. If it is
+	// NeedsMethod is set if the upstream model uses references only when a method is named.
+	NeedsMethod bool
+	// Fallback is the method that ComfyUI uses for a name that it does not know. If it is
 	// empty, such names are refused.
-	Other string
+	Fallback string
 	// Unsupported are methods that ComfyUI implements for the model and the graph does not.
 	Unsupported []string
 }
 
-// TextBehind returns the name of the request parameter that counts the text rows after reference k. It is for
+// TextAfterParam returns the name of the request parameter that counts the text rows after reference k. It is for
 // models that interleave references with the text.
-func TextBehind(k int) string { return fmt.Sprintf("ref%d_text_behind", k) }
+func TextAfterParam(k int) string { return fmt.Sprintf("ref%d_text_behind", k) }
 
 // Names describes the other names that files use for a model's weights.
 type Names struct {

@@ -18,20 +18,20 @@ func TestLatentOfAVideo(t *testing.T) {
 			t.Errorf("%d frames are %v, want %v", frames, got, want)
 		}
 	}
-	if got, want := l.Form(), "[1,2,(frames+3)/4,height/8,width/8]"; got != want {
+	if got, want := l.ShapeFormula(), "[1,2,(frames+3)/4,height/8,width/8]"; got != want {
 		t.Errorf("form %s, want %s", got, want)
 	}
 	z := []float32{1, 3, -2, 2, 5, 1, 6, -6} // two latents of two channels
 	x := []float32{0, 1, 0, 1, 2, 0, 2, -1}
 	got := slices.Clone(z)
-	if l.In(2, got); !slices.Equal(got, x) {
+	if l.FromVAE(2, got); !slices.Equal(got, x) {
 		t.Errorf("in: %v, want %v", got, x)
 	}
-	if l.Out(2, got); !slices.Equal(got, z) {
+	if l.ToVAE(2, got); !slices.Equal(got, z) {
 		t.Errorf("out: %v, want %v", got, z)
 	}
 	none := make([]float32, 4)
-	if l.In(1, none); !slices.Equal(none, make([]float32, 4)) {
+	if l.FromVAE(1, none); !slices.Equal(none, make([]float32, 4)) {
 		t.Errorf("no latent became %v", none)
 	}
 }

@@ -76,7 +76,7 @@ func showQuantised(f File) (File, error) {
 		}
 		t.DType, t.Shape, t.Form = w.DType, w.Shape, w.Form
 		t.Copies = w.Refused == nil && w.DType.Float()
-		if w.Made() {
+		if w.IsComputed() {
 			if t, err = q.make(t, w); err != nil {
 				return nil, err
 			}

@@ -185,7 +185,7 @@ func TestRefusesWeightsByName(t *testing.T) {
 		}
 		x, _ := f.Lookup("a.weight")
 		var r *quantised.Refusal
-		if !errors.As(x.Refused, &r) || r.Sound != c.sound || !strings.Contains(r.Message, c.message) {
+		if !errors.As(x.Refused, &r) || r.Unsupported != c.sound || !strings.Contains(r.Message, c.message) {
 			t.Errorf("got %v, want %q, sound %v", x.Refused, c.message, c.sound)
 		}
 	}
@@ -249,10 +249,10 @@ func TestPartsOfUnlikeDTypesHaveCopies(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got := valuesOf(t, f, quantised.As(tensor.F32, k)); !slices.Equal(got, []float32{1, 2, -1, 0}) {
+	if got := valuesOf(t, f, quantised.CopyName(tensor.F32, k)); !slices.Equal(got, []float32{1, 2, -1, 0}) {
 		t.Errorf("the copy of %s is %v", k, got)
 	}
-	if !slices.Equal(valuesOf(t, f, quantised.As(tensor.F32, q)), valuesOf(t, f, q)) {
+	if !slices.Equal(valuesOf(t, f, quantised.CopyName(tensor.F32, q)), valuesOf(t, f, q)) {
 		t.Errorf("the copy of %s has other values", q)
 	}
 }
@@ -282,7 +282,7 @@ func TestRangesOfMadeTensors(t *testing.T) {
 	var all []checkpoint.Tensor
 	for _, x := range f.Tensors() {
 		all = append(all, x)
-		if c, ok := f.Lookup(quantised.As(tensor.F32, x.Name)); ok {
+		if c, ok := f.Lookup(quantised.CopyName(tensor.F32, x.Name)); ok {
 			all = append(all, c)
 		}
 	}
@@ -325,7 +325,7 @@ func TestCopiesHaveTheSameValues(t *testing.T) {
 	for _, x := range f.Tensors() {
 		want := valuesOf(t, f, x.Name)
 		for _, d := range []tensor.DType{tensor.F32, tensor.F8E4M3B64} {
-			name := quantised.As(d, x.Name)
+			name := quantised.CopyName(d, x.Name)
 			if _, ok := f.Lookup(name); !ok {
 				continue
 			}

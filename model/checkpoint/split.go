@@ -63,8 +63,8 @@ func splitName(path string) (split, error) {
 // extensions returns the file extensions of checkpoints, in lower case.
 func extensions() []string { return []string{".safetensors", ".sft", ".gguf"} }
 
-// Named reports whether a path has a checkpoint's extension, and is a single file or a first part.
-func Named(path string) bool {
+// IsCheckpointName reports whether a path has a checkpoint's extension, and is a single file or a first part.
+func IsCheckpointName(path string) bool {
 	return slices.Contains(extensions(), strings.ToLower(filepath.Ext(path))) && splitOf(path).part == 0
 }
 

@@ -27,7 +27,7 @@ const (
 type File struct {
 	Kind    Kind
 	Tensors *safetensors.File // set for the kind Safetensors
-	Picture *Picture
+	Image   *Image
 }
 
 // The tensor names in a latent file. `distorch run --save-latent` writes the first, in the model's space.
@@ -80,7 +80,7 @@ func open(src source.Source, pixels int64) (*File, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &File{Kind: kind, Picture: p}, nil
+	return &File{Kind: kind, Image: p}, nil
 }
 
 // Pair is the same tensor or image from both files.
@@ -98,11 +98,11 @@ type Matched struct {
 // omitted unless they are named.
 func Match(a, b *File, only []string) (Matched, error) {
 	switch {
-	case (a.Picture == nil) != (b.Picture == nil):
+	case (a.Image == nil) != (b.Image == nil):
 		return Matched{}, fmt.Errorf("side A is %s and B %s; compare two images or two tensor files", a.Kind, b.Kind)
-	case a.Picture != nil && len(only) > 0:
+	case a.Image != nil && len(only) > 0:
 		return Matched{}, errors.New("cannot select a tensor: the files are images")
-	case a.Picture != nil:
+	case a.Image != nil:
 		return matchPictures(a, b), nil
 	}
 	namesA, namesB := names(a.Tensors), names(b.Tensors)
@@ -140,11 +140,11 @@ func Match(a, b *File, only []string) (Matched, error) {
 }
 
 func matchPictures(a, b *File) (m Matched) {
-	f := wider(a.Picture.form, b.Picture.form)
-	if a.Picture.form != b.Picture.form {
-		m.Notes = []string{fmt.Sprintf("A is %v and B %v; both are compared as %v", a.Picture.form, b.Picture.form, f)}
+	f := wider(a.Image.form, b.Image.form)
+	if a.Image.form != b.Image.form {
+		m.Notes = []string{fmt.Sprintf("A is %v and B %v; both are compared as %v", a.Image.form, b.Image.form, f)}
 	}
-	m.Pairs = []Pair{{a.Picture.tensor(f), b.Picture.tensor(f)}}
+	m.Pairs = []Pair{{a.Image.tensor(f), b.Image.tensor(f)}}
 	return m
 }
 

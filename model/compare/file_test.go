@@ -122,7 +122,7 @@ func TestAlphaKeepsColours(t *testing.T) {
 	img.SetNRGBA(0, 0, color.NRGBA{7, 9, 200, 0})
 	f := opened(t, asPNG(t, img))
 	got := make([]byte, 4)
-	if err := f.Picture.tensor(f.Picture.form).Read(got, 0); err != nil || !bytes.Equal(got, []byte{7, 9, 200, 0}) {
+	if err := f.Image.tensor(f.Image.form).Read(got, 0); err != nil || !bytes.Equal(got, []byte{7, 9, 200, 0}) {
 		t.Errorf("%v, %v", got, err)
 	}
 }

@@ -43,8 +43,8 @@ func (f Float) MarshalJSON() ([]byte, error) {
 	return json.Marshal(float64(f))
 }
 
-// Odd counts the values that are not finite.
-type Odd struct {
+// NonFinite counts the values that are not finite.
+type NonFinite struct {
 	NaN int64 `json:"nan"`
 	Inf int64 `json:"inf"`
 }
@@ -67,11 +67,11 @@ type Result struct {
 	Peak Float `json:"peak"`
 	SSIM Float `json:"ssim"` // 1 where a = b; NaN where it has no value, which NoSSIM explains
 	// NoSSIM is why there is no SSIM.
-	NoSSIM string `json:"no_ssim,omitempty"`
-	A      Odd    `json:"not_finite_a"`
-	B      Odd    `json:"not_finite_b"`
-	// Unlike counts the elements that are not finite on one side, and have another value on the other side.
-	Unlike int64 `json:"not_finite_on_one_side"`
+	NoSSIM string    `json:"no_ssim,omitempty"`
+	A      NonFinite `json:"not_finite_a"`
+	B      NonFinite `json:"not_finite_b"`
+	// NonFiniteMismatches counts the elements that are not finite on one side, and have another value on the other side.
+	NonFiniteMismatches int64 `json:"not_finite_on_one_side"`
 }
 
 // Within reports whether the relative L2 error is within a tolerance. A tolerance of 0 requires equal values, and
@@ -80,7 +80,7 @@ func (r Result) Within(tolerance float64) bool {
 	if tolerance == 0 {
 		return r.Differing == 0
 	}
-	return r.Unlike == 0 && float64(r.Relative) <= tolerance
+	return r.NonFiniteMismatches == 0 && float64(r.Relative) <= tolerance
 }
 
 // ShapeError reports two tensors of different shapes.
@@ -215,7 +215,7 @@ func (m *measure) add(at int64) {
 		m.span(b)
 		if !finite(a) || !finite(b) {
 			if a != b && !(math.IsNaN(a) && math.IsNaN(b)) {
-				r.Unlike++
+				r.NonFiniteMismatches++
 			}
 			continue
 		}
@@ -290,7 +290,7 @@ func index(at int64, shape tensor.Shape) []int64 {
 	return out
 }
 
-func (o *Odd) count(v float64) {
+func (o *NonFinite) count(v float64) {
 	if math.IsNaN(v) {
 		o.NaN++
 	} else if math.IsInf(v, 0) {
@@ -308,17 +308,17 @@ type sum struct {
 
 func (s *sum) add(values []float64) {
 	s.n += int64(len(values))
-	most := 0.0
+	maximum := 0.0
 	for _, v := range values {
-		most = max(most, math.Abs(v))
+		maximum = max(maximum, math.Abs(v))
 	}
-	if most == 0 {
+	if maximum == 0 {
 		return
 	}
 	// Squares of very large and very small values leave float64's range.
 	scale := 1.0
-	if most > 1e100 || most < 1e-100 {
-		scale = most
+	if maximum > 1e100 || maximum < 1e-100 {
+		scale = maximum
 	}
 	total := 0.0
 	for _, v := range values {

@@ -67,7 +67,7 @@ func TestTensors(t *testing.T) {
 			f32s(tensor.Shape{5}, nan, nan, inf, -inf, 1), f32s(tensor.Shape{5}, nan, 0, inf, 9, 3),
 			Result{
 				Values: 5, Differing: 3, MaxError: 2, MaxAt: []int64{4}, Relative: 2.0 / 3, PSNR: Float(20 * math.Log10(4.5)), Peak: 9,
-				SSIM: none, NoSSIM: no, A: Odd{NaN: 2, Inf: 2}, B: Odd{NaN: 1, Inf: 1}, Unlike: 2,
+				SSIM: none, NoSSIM: no, A: NonFinite{NaN: 2, Inf: 2}, B: NonFinite{NaN: 1, Inf: 1}, NonFiniteMismatches: 2,
 			},
 		},
 		"dtypes": {
@@ -148,7 +148,7 @@ func TestWithin(t *testing.T) {
 		"sign of a zero":         {Result{Differing: 1}, 1e-9, true},
 		"at the tolerance":       {Result{Differing: 1, Relative: 1e-4}, 1e-4, true},
 		"beyond":                 {Result{Differing: 1, Relative: 2e-4}, 1e-4, false},
-		"a NaN on one side":      {Result{Differing: 1, Unlike: 1}, 1, false},
+		"a NaN on one side":      {Result{Differing: 1, NonFiniteMismatches: 1}, 1, false},
 		"against nothing but 0s": {Result{Differing: 1, Relative: Float(math.Inf(1))}, 1e9, false},
 	} {
 		if got := tc.r.Within(tc.tolerance); got != tc.want {
@@ -189,7 +189,7 @@ func TestIdentity(t *testing.T) {
 		shape, n := drawnShape(t)
 		a := f32s(shape, values(t, n, "a")...)
 		r, err := Tensors(a, a)
-		if err != nil || !r.EqualBits || r.Differing != 0 || r.MaxError != 0 || r.Relative != 0 || !math.IsInf(float64(r.PSNR), 1) || r.Unlike != 0 || !r.Within(0) {
+		if err != nil || !r.EqualBits || r.Differing != 0 || r.MaxError != 0 || r.Relative != 0 || !math.IsInf(float64(r.PSNR), 1) || r.NonFiniteMismatches != 0 || !r.Within(0) {
 			t.Fatalf("%+v, %v", r, err)
 		}
 		if r.NoSSIM == "" && r.SSIM != 1 {

@@ -19,8 +19,8 @@ import (
 // maxPixels limits an image to 8192x8192 pixels, which take at most 512 MiB.
 const maxPixels = 1 << 26
 
-// Picture is a decoded PNG or JPEG.
-type Picture struct {
+// Image is a decoded PNG or JPEG.
+type Image struct {
 	image image.Image
 	form  form
 }
@@ -47,7 +47,7 @@ func (f form) dtype() tensor.DType {
 }
 
 // decode reads an image, and rejects one that exceeds a number of pixels.
-func decode(src source.Source, kind Kind, most int64) (*Picture, error) {
+func decode(src source.Source, kind Kind, maximum int64) (*Image, error) {
 	config, picture := png.DecodeConfig, png.Decode
 	if kind == JPEG {
 		config, picture = jpeg.DecodeConfig, jpeg.Decode
@@ -56,14 +56,14 @@ func decode(src source.Source, kind Kind, most int64) (*Picture, error) {
 	if err != nil {
 		return nil, fmt.Errorf("not a valid %s image: %w", kind, err)
 	}
-	if n := int64(c.Width) * int64(c.Height); c.Width < 1 || c.Height < 1 || n/int64(c.Height) != int64(c.Width) || n > most {
-		return nil, fmt.Errorf("%s image of %dx%d pixels; the size must be 1 to %d pixels", kind, c.Width, c.Height, most)
+	if n := int64(c.Width) * int64(c.Height); c.Width < 1 || c.Height < 1 || n/int64(c.Height) != int64(c.Width) || n > maximum {
+		return nil, fmt.Errorf("%s image of %dx%d pixels; the size must be 1 to %d pixels", kind, c.Width, c.Height, maximum)
 	}
 	img, err := picture(io.NewSectionReader(src, 0, src.Size()))
 	if err != nil {
 		return nil, fmt.Errorf("not a valid %s image: %w", kind, err)
 	}
-	return &Picture{img, formOf(img)}, nil
+	return &Image{img, formOf(img)}, nil
 }
 
 func formOf(img image.Image) form {
@@ -96,7 +96,7 @@ func wider(a, b form) form {
 
 // tensor returns the image as [channels, height, width] in a format. Colours are not premultiplied by alpha. Eight
 // bits are widened to sixteen by a factor of 257.
-func (p *Picture) tensor(f form) Tensor {
+func (p *Image) tensor(f form) Tensor {
 	b := p.image.Bounds()
 	width, height := b.Dx(), b.Dy()
 	size := f.dtype().Size()

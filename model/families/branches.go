@@ -20,17 +20,17 @@ func Branches(p arch.Params, files ...string) int {
 	if err != nil || distilled(files) || own["causal"] == "true" { // causal models are distilled too
 		return 1
 	}
-	alike, most := 0, 1
+	alike, maximum := 0, 1
 	for _, m := range Published() {
 		if m.Params.Arch() != p.Arch() {
 			continue
 		}
-		most = max(most, m.Branches)
+		maximum = max(maximum, m.Branches)
 		if theirs, err := arch.HyperParameters(m.Params); err == nil && maps.Equal(own, theirs) {
 			alike = max(alike, m.Branches)
 		}
 	}
-	return cmp.Or(alike, most)
+	return cmp.Or(alike, maximum)
 }
 
 func distilled(files []string) bool {

@@ -52,11 +52,11 @@ func row(f arch.Family) string {
 	references, guided, masked := "", 0, ""
 	for _, p := range f.Published() {
 		traits, m := p.Params.Traits(), p.Params.Build(arch.Options{})
-		if form := traits.Latent.Form(); !slices.Contains(latents, form) {
+		if form := traits.Latent.ShapeFormula(); !slices.Contains(latents, form) {
 			latents = append(latents, form)
 		}
-		if r := traits.References; r.Most > 0 && !traits.IgnoresReferences(true) {
-			references = fmt.Sprintf("%d, by %s", r.Most, r.Methods[0])
+		if r := traits.References; r.Max > 0 && !traits.IgnoresReferences(true) {
+			references = fmt.Sprintf("%d, by %s", r.Max, r.Methods[0])
 		}
 		if slices.ContainsFunc(m.Inputs, func(v graph.Value) bool { return v.Name == "guidance" }) {
 			guided++

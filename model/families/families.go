@@ -75,16 +75,16 @@ func Params(family string, values map[string]string) (arch.Params, error) {
 	return f.Params(values)
 }
 
-// Stepwise returns the per-step inputs of the family's model that takes the most of them. It returns the zero
+// StepInputs returns the per-step inputs of the family's model that takes the most of them. It returns the zero
 // value for an unknown family.
-func Stepwise(family string) arch.Stepwise {
+func StepInputs(family string) arch.StepInputs {
 	f, err := withDecoder().ByName(family)
 	if err != nil {
-		return arch.Stepwise{}
+		return arch.StepInputs{}
 	}
 	step := f.Smallest().Traits().Step
 	for _, p := range f.Published() {
-		if s := p.Params.Traits().Step; len(s.Given) > len(step.Given) {
+		if s := p.Params.Traits().Step; len(s.Names) > len(step.Names) {
 			step = s
 		}
 	}
@@ -121,8 +121,8 @@ func Workload(p arch.Params, words map[string]int64) map[string]int64 {
 	return out
 }
 
-// Words returns the sorted names of the request parameters of all families.
-func Words() []string {
+// RequestParams returns the sorted names of the request parameters of all families.
+func RequestParams() []string {
 	words := map[string]bool{}
 	for _, p := range Published() {
 		for _, d := range p.Params.Build(arch.Options{}).Dims {

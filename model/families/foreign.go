@@ -9,10 +9,10 @@ import "github.com/distorch/distorch/model/arch"
 // they are tested. It follows ComfyUI's model_detection.py.
 func foreign() []arch.Foreign {
 	return []arch.Foreign{
-		{Name: "a LoRA, not a model (add it to a model with deploy --lora)", Markers: []string{"lora_"}, Alone: true},
-		{Name: "a LoRA, not a model (add it to a model with deploy --lora)", Markers: []string{".lora_A.weight"}, Alone: true},
-		{Name: "a LoRA, not a model (add it to a model with deploy --lora)", Markers: []string{".lora_down.weight"}, Alone: true},
-		{Name: "WAN's VACE module alone, without the model that it steers; use a whole VACE model, such as wan2.1_vace_14B", Markers: []string{"vace_blocks.", "vace_patch_embedding."}, Alone: true},
+		{Name: "a LoRA, not a model (add it to a model with deploy --lora)", Markers: []string{"lora_"}, OmitNearest: true},
+		{Name: "a LoRA, not a model (add it to a model with deploy --lora)", Markers: []string{".lora_A.weight"}, OmitNearest: true},
+		{Name: "a LoRA, not a model (add it to a model with deploy --lora)", Markers: []string{".lora_down.weight"}, OmitNearest: true},
+		{Name: "WAN's VACE module alone, without the model that it steers; use a whole VACE model, such as wan2.1_vace_14B", Markers: []string{"vace_blocks.", "vace_patch_embedding."}, OmitNearest: true},
 		{Name: "HiDream", Markers: []string{"caption_projection.0.linear.weight"}},
 		{Name: "MiniMax H3", Markers: []string{"video_patch_proj.weight", "audio_patch_proj.weight"}},
 		{Name: "SDXL", Markers: []string{"input_blocks.", "label_emb."}},
@@ -22,7 +22,7 @@ func foreign() []arch.Foreign {
 		{Name: "a T5 text encoder", Markers: []string{"encoder.block.0.", "shared.weight"}},
 		{Name: "a CLIP text encoder", Markers: []string{"text_model."}},
 		{Name: "a language model", Markers: []string{"model.layers."}},
-		{Name: "a language model or text encoder under llama.cpp's names", Markers: []string{"token_embd.weight"}, Alone: true},
+		{Name: "a language model or text encoder under llama.cpp's names", Markers: []string{"token_embd.weight"}, OmitNearest: true},
 		{Name: "a VAE", Markers: []string{"decoder.conv_in.weight"}},
 	}
 }

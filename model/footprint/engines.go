@@ -32,9 +32,9 @@ const (
 	torchAlignment = 512
 )
 
-// Expansion returns the memory that the engine keeps for converting a weight from its stored dtype to the compute dtype.
+// Dequantisation returns the memory that the engine keeps for converting a weight from its stored dtype to the compute dtype.
 // For the native engine, that is the memory of one thread.
-func (e Engine) Expansion(shape tensor.Shape, stored, compute tensor.DType) tensor.Bytes {
+func (e Engine) Dequantisation(shape tensor.Shape, stored, compute tensor.DType) tensor.Bytes {
 	n, err := shape.Elements()
 	size, sizeErr := shape.Bytes(stored)
 	switch {
@@ -61,7 +61,7 @@ func (e Engine) Temporaries(s *graph.Segment) (peak tensor.Bytes) {
 	hasTable := map[graph.ValueID]bool{} // by the cosines of a RoPE
 	for i := range s.Steps {
 		st := &s.Steps[i]
-		if out := &s.Values[st.Out[0]]; !st.View && !st.Left && out.Bytes > 0 {
+		if out := &s.Values[st.Out[0]]; !st.View && !st.Skipped && out.Bytes > 0 {
 			switch st.Op {
 			case graph.OpLayerNorm, graph.OpRMSNorm, graph.OpAttention:
 				live += out.Bytes + torchAlignment

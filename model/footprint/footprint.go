@@ -16,52 +16,52 @@ import (
 // Stage is a consecutive range of a model's blocks that runs on one device, with the settings that
 // affect its memory. A forward is one pass of an input through the model.
 type Stage struct {
-	Program       *graph.Program // at the workload's dimensions
-	First, Blocks int            // block indices count across all runs of blocks
-	Head, Tail    bool
-	Stored        bool // weights stay in the file's format and are packed for each use
-	Slots, Ring   int  // staging slots for packing (at least 1) and for offloaded weights (0 means 2)
-	InFlight      int  // concurrent forwards, at least 1
-	Own           bool // the device has dedicated memory, separate from RAM
-	Sharded       bool // the state is in the buffers of a sharded member, which Shards sizes
+	Program            *graph.Program // at the workload's dimensions
+	First, Blocks      int            // block indices count across all runs of blocks
+	Head, Tail         bool
+	Stored             bool // weights stay in the file's format and are packed for each use
+	Slots, Ring        int  // staging slots for packing (at least 1) and for offloaded weights (0 means 2)
+	InFlight           int  // concurrent forwards, at least 1
+	HasDedicatedMemory bool // the device has dedicated memory, separate from RAM
+	Sharded            bool // the state is in the buffers of a sharded member, which Shards sizes
 }
 
 // Launch is one execution of a segment, with the size of its weights in each of their formats.
 type Launch struct {
 	Segment   *graph.Segment
-	Rest      Kind         // where its weights are kept; always Device for the head, the tail and entries
+	Tier      Kind         // where its weights are kept; always Device for the head, the tail and entries
 	File      tensor.Bytes // size in the checkpoint
 	Stored    tensor.Bytes // size when kept unpacked
 	Packed    tensor.Bytes // size in the engine's layout; 0 if the segment has no weights
 	Quantised bool         // quantised on loading, so Stored differs from the file's format
-	// Scratch is the engine's working memory, including the segment's arena. Expansion is the
+	// Scratch is the engine's working memory, including the segment's arena. Dequantisation is the
 	// engine's temporary memory for packing weights. The planner estimates the engine's share
 	// of these only for sharded members. Otherwise each node's overhead reserve covers it.
-	Scratch, Expansion tensor.Bytes
+	Scratch, Dequantisation tensor.Bytes
 }
 
 // Footprint is the memory of a stage, broken down by purpose.
 type Footprint struct {
-	Weights      tensor.Bytes // weights that are resident on the device
-	RAM          tensor.Bytes // weights that are offloaded to the node's RAM
-	Reading      tensor.Bytes // RAM buffers for loading, freed before forwards run
-	Staging      tensor.Bytes // slots on the device
-	Bounce       tensor.Bytes // RAM buffers for weights that come from disk or another node
-	Scratch      tensor.Bytes // the maximum over the stage's segments
-	Expansion    tensor.Bytes // the maximum over the stage's segments
-	State        tensor.Bytes // two buffers between segments
-	Travel       tensor.Bytes
-	Caches       tensor.Bytes // of a causal model; they are on the device even if its weights are offloaded
-	Regions      tensor.Bytes // input and output of each forward in flight, in RAM
-	Near         tensor.Bytes // the device's copies of one forward's input, output and conditioning
-	Constants    tensor.Bytes // for one sampling run
-	Conditioning tensor.Bytes // for one sampling run: one guidance branch for each forward in flight, in RAM
-	stored, own  bool
+	Weights        tensor.Bytes // weights that are resident on the device
+	RAM            tensor.Bytes // weights that are offloaded to the node's RAM
+	Reading        tensor.Bytes // RAM buffers for loading, freed before forwards run
+	Staging        tensor.Bytes // slots on the device
+	Bounce         tensor.Bytes // RAM buffers for weights that come from disk or another node
+	Scratch        tensor.Bytes // the maximum over the stage's segments
+	Dequantisation tensor.Bytes // the maximum over the stage's segments
+	State          tensor.Bytes // two buffers between segments
+	Travel         tensor.Bytes
+	Caches         tensor.Bytes // of a causal model; they are on the device even if its weights are offloaded
+	Regions        tensor.Bytes // input and output of each forward in flight, in RAM
+	DeviceCopies   tensor.Bytes // the device's copies of one forward's input, output and conditioning
+	Constants      tensor.Bytes // for one sampling run
+	Conditioning   tensor.Bytes // for one sampling run: one guidance branch for each forward in flight, in RAM
+	stored, own    bool
 }
 
 // device returns the device memory in use while forwards run, excluding weights.
 func (f *Footprint) device() tensor.Bytes {
-	return f.Staging + f.Expansion + f.Scratch + f.State + f.Travel + f.Caches + f.Near + f.Constants
+	return f.Staging + f.Dequantisation + f.Scratch + f.State + f.Travel + f.Caches + f.DeviceCopies + f.Constants
 }
 
 // Peak returns the peak use of device memory. For a device that computes in RAM, this includes all
@@ -72,7 +72,7 @@ func (f *Footprint) Peak() tensor.Bytes {
 	}
 	loading := f.Staging + f.Reading
 	if !f.stored { // weights that stay packed are packed during loading
-		loading += f.Expansion
+		loading += f.Dequantisation
 	}
 	return f.Weights + f.RAM + f.Bounce + max(loading, f.device()+f.Regions+f.Conditioning)
 }
@@ -87,29 +87,29 @@ func (f *Footprint) HostPeak() tensor.Bytes {
 }
 
 // Later returns the maximum that a stage may still allocate in any one memory after it has loaded.
-func (f *Footprint) Later() tensor.Bytes { return f.Expansion + f.Constants + f.Conditioning }
+func (f *Footprint) Later() tensor.Bytes { return f.Dequantisation + f.Constants + f.Conditioning }
 
-// Keeps returns the number of conditionings for which a stage caches step-invariant values: one for
+// CachedConditionings returns the number of conditionings for which a stage caches step-invariant values: one for
 // each forward in flight, and at least two for the guidance branches of a sampling run.
-func Keeps(inFlight int) int { return max(inFlight, 2) }
+func CachedConditionings(inFlight int) int { return max(inFlight, 2) }
 
-// Kept returns the maximum size of the stage's step cache, which holds step-invariant values. Peak
+// StepCacheBytes returns the maximum size of the stage's step cache, which holds step-invariant values. Peak
 // excludes it, because the cache uses only memory that nothing else needs.
-func (s *Stage) Kept() (n tensor.Bytes, err error) {
+func (s *Stage) StepCacheBytes() (n tensor.Bytes, err error) {
 	launches, err := s.Program.Stage(s.First, s.Blocks, s.Head, s.Tail)
 	if err != nil {
 		return 0, err
 	}
-	names, err := s.Program.Steady(s.Head, s.First)
+	names, err := s.Program.StepInvariants(s.Head, s.First)
 	if err != nil {
 		return 0, err
 	}
-	for _, p := range names.Parts(launches, s.Tail).Of(func(int) bool { return true }) {
+	for _, p := range names.AnalyseLaunches(launches, s.Tail).Split(func(int) bool { return true }) {
 		if p != nil {
 			n += p.Bytes()
 		}
 	}
-	return n * tensor.Bytes(max(Keeps(s.InFlight), CacheCount(s.Program))), nil
+	return n * tensor.Bytes(max(CachedConditionings(s.InFlight), CacheCount(s.Program))), nil
 }
 
 // Idle returns the device memory that a stage keeps while another stage takes its turn on the device.
@@ -140,7 +140,7 @@ func (f *Footprint) HostIdle(aside bool) tensor.Bytes {
 
 // Of returns the stage's footprint for its launches. It returns an error if the program has no such stage.
 func (s *Stage) Of(launches []Launch) (Footprint, error) {
-	f := Footprint{stored: s.Stored, own: s.Own}
+	f := Footprint{stored: s.Stored, own: s.HasDedicatedMemory}
 	if !s.Sharded {
 		f.State, f.Travel = 2*State(s.Program), Sum(s.Program.Travel)
 	}
@@ -149,7 +149,7 @@ func (s *Stage) Of(launches []Launch) (Footprint, error) {
 	quantised := tensor.Bytes(0)
 	for i := range launches {
 		l := &launches[i]
-		switch size := s.AtRest(l); l.Rest {
+		switch size := s.BytesInTier(l); l.Tier {
 		case Device:
 			f.Weights += size
 		case RAM:
@@ -159,7 +159,7 @@ func (s *Stage) Of(launches []Launch) (Footprint, error) {
 				quantised = max(quantised, l.File)
 			}
 		}
-		f.Scratch, f.Expansion = max(f.Scratch, l.Scratch), max(f.Expansion, l.Expansion)
+		f.Scratch, f.Dequantisation = max(f.Scratch, l.Scratch), max(f.Dequantisation, l.Dequantisation)
 		for _, id := range l.Segment.Constants {
 			if v := &l.Segment.Values[id]; !constants[v.Name] {
 				constants[v.Name] = true
@@ -187,8 +187,8 @@ func (s *Stage) Of(launches []Launch) (Footprint, error) {
 		conditioning = graph.ConditioningLayout(s.Program).Bytes
 	}
 	f.Conditioning = inFlight * conditioning
-	if s.Own {
-		f.Near = in.Bytes + out.Bytes + conditioning
+	if s.HasDedicatedMemory {
+		f.DeviceCopies = in.Bytes + out.Bytes + conditioning
 	}
 	return f, nil
 }

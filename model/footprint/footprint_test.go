@@ -20,7 +20,7 @@ func TestStaging(t *testing.T) {
 	at := func(rests ...footprint.Kind) (all []footprint.Launch) {
 		for i, r := range rests {
 			n := tensor.Bytes(i + 1)
-			all = append(all, footprint.Launch{Rest: r, File: 100 * n, Stored: 10 * n, Packed: 1000 * n, Quantised: true})
+			all = append(all, footprint.Launch{Tier: r, File: 100 * n, Stored: 10 * n, Packed: 1000 * n, Quantised: true})
 		}
 		return all
 	}
@@ -32,9 +32,9 @@ func TestStaging(t *testing.T) {
 	}{
 		"resident":         {footprint.Stage{}, at(footprint.Device, footprint.Device), footprint.Staging{}, 200, 20},
 		"stored":           {footprint.Stage{Stored: true}, at(footprint.Device, footprint.Device), footprint.Staging{Depth: 1, Slot: 2000}, 200, 20},
-		"from RAM":         {footprint.Stage{Own: true}, at(footprint.RAM, footprint.Device, footprint.RAM), footprint.Staging{Depth: 2, Slot: 3000}, 300, 30},
-		"one from RAM":     {footprint.Stage{Own: true, Ring: 3}, at(footprint.RAM, footprint.Device), footprint.Staging{Depth: 1, Slot: 1000}, 200, 20},
-		"from a donor":     {footprint.Stage{Own: true, Stored: true, Slots: 3}, at(footprint.Device, footprint.Donor, footprint.Device), footprint.Staging{Depth: 3, Slot: 3000, Raw: 20}, 300, 30},
+		"from RAM":         {footprint.Stage{HasDedicatedMemory: true}, at(footprint.RAM, footprint.Device, footprint.RAM), footprint.Staging{Depth: 2, Slot: 3000}, 300, 30},
+		"one from RAM":     {footprint.Stage{HasDedicatedMemory: true, Ring: 3}, at(footprint.RAM, footprint.Device), footprint.Staging{Depth: 1, Slot: 1000}, 200, 20},
+		"from a donor":     {footprint.Stage{HasDedicatedMemory: true, Stored: true, Slots: 3}, at(footprint.Device, footprint.Donor, footprint.Device), footprint.Staging{Depth: 3, Slot: 3000, Raw: 20}, 300, 30},
 		"of another node":  {footprint.Stage{}, at(footprint.Remote), footprint.Staging{Depth: 1, Bounces: 2, Slot: 1000, Bounce: 1000}, 100, 1000},
 		"from disk":        {footprint.Stage{Ring: 3}, at(footprint.Disk, footprint.Disk, footprint.Disk, footprint.Disk), footprint.Staging{Depth: 3, Bounces: 3, Slot: 4000, Bounce: 40}, 0, 0},
 		"without a weight": {footprint.Stage{Stored: true}, []footprint.Launch{{}}, footprint.Staging{}, 0, 0},
@@ -69,7 +69,7 @@ func TestForwardsInFlight(t *testing.T) {
 	regions := in.Bytes + graph.OutputLayout(p).Bytes
 	for _, own := range []bool{false, true} {
 		peaks := func(inFlight int) (device, host tensor.Bytes) {
-			s := footprint.Stage{Program: p, Blocks: 2, Head: true, Tail: true, InFlight: inFlight, Own: own}
+			s := footprint.Stage{Program: p, Blocks: 2, Head: true, Tail: true, InFlight: inFlight, HasDedicatedMemory: own}
 			f, err := s.Of(launches)
 			if err != nil {
 				t.Fatal(err)

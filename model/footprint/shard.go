@@ -14,7 +14,7 @@ import (
 type Shards struct {
 	engine Engine
 	groups int // of heads
-	cut    *shares.Cut
+	cut    *shares.DividedModel
 	all    *shares.Sized
 	// scratch is the arena and the temporaries of the largest piece, without fused kernels.
 	scratch tensor.Bytes

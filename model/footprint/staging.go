@@ -30,9 +30,9 @@ func (k Kind) String() string {
 	return [kinds]string{"device", "donor", "ram", "remote", "disk"}[k]
 }
 
-// AtRest returns the size of a launch's weights in the location where they are kept between uses.
-func (s *Stage) AtRest(l *Launch) tensor.Bytes {
-	if s.Stored || l.Rest == Disk {
+// BytesInTier returns the size of a launch's weights in the location where they are kept between uses.
+func (s *Stage) BytesInTier(l *Launch) tensor.Bytes {
+	if s.Stored || l.Tier == Disk {
 		return l.Stored
 	}
 	return l.Packed
@@ -40,12 +40,12 @@ func (s *Stage) AtRest(l *Launch) tensor.Bytes {
 
 // Streamed reports whether a launch's weights are transferred to a staging slot on the device for each use.
 func (s *Stage) Streamed(l *Launch) bool {
-	return l.Packed > 0 && (s.Stored || l.Rest != Device)
+	return l.Packed > 0 && (s.Stored || l.Tier != Device)
 }
 
 // InPlace reports whether a launch's weights are read from the file directly into their final location.
 func (s *Stage) InPlace(l *Launch) bool {
-	visible := l.Rest == RAM || l.Rest == Device && !s.Own
+	visible := l.Tier == RAM || l.Tier == Device && !s.HasDedicatedMemory
 	return s.Stored && visible && !l.Quantised
 }
 
@@ -54,14 +54,14 @@ func (s *Stage) InPlace(l *Launch) bool {
 func (s *Stage) Reading(launches []Launch) (raw, second tensor.Bytes) {
 	for i := range launches {
 		l := &launches[i]
-		if l.Packed == 0 || l.Rest == Disk || s.InPlace(l) {
+		if l.Packed == 0 || l.Tier == Disk || s.InPlace(l) {
 			continue
 		}
 		raw = max(raw, l.File)
 		if l.Quantised {
 			second = max(second, l.Stored)
 		}
-		if l.Rest == Remote && !s.Stored {
+		if l.Tier == Remote && !s.Stored {
 			second = max(second, l.Packed)
 		}
 	}
@@ -89,14 +89,14 @@ func (s *Stage) Staging(launches []Launch) (n Staging) {
 		}
 		streamed++
 		n.Slot, n.Depth = max(n.Slot, l.Packed), max(n.Depth, s.Slots, 1)
-		if l.Rest != Device {
+		if l.Tier != Device {
 			n.Depth = max(n.Depth, ring)
 		}
 		switch {
-		case l.Rest == Donor && s.Stored:
+		case l.Tier == Donor && s.Stored:
 			n.Raw = max(n.Raw, l.Stored)
-		case l.Rest == Remote || l.Rest == Disk:
-			n.Bounce = max(n.Bounce, s.AtRest(l))
+		case l.Tier == Remote || l.Tier == Disk:
+			n.Bounce = max(n.Bounce, s.BytesInTier(l))
 		}
 	}
 	n.Depth = min(n.Depth, streamed)

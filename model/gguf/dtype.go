@@ -41,14 +41,14 @@ func typeOf(n uint32) typeFacts {
 	switch {
 	case n < uint32(len(known)):
 		return known[n]
-	case n < mostTypes:
+	case n < maxTypes:
 		return typeFacts{name: fmt.Sprintf("number %d, which is newer than this build", n)}
 	}
 	return typeFacts{}
 }
 
-// mostTypes limits the numbers of future types. A larger number indicates a damaged file.
-const mostTypes = 200
+// maxTypes limits the numbers of future types. A larger number indicates a damaged file.
+const maxTypes = 200
 
 // dtypeOf returns the dtype of tensor type n, or an error if this build does not read it.
 func dtypeOf(n uint32, name string) (tensor.DType, error) {

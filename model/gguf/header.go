@@ -66,7 +66,7 @@ func readHeader(src Source) (*header, error) {
 		return nil, err
 	}
 	if string(magic[:]) != "GGUF" {
-		return nil, &FormatError{Reason: NotGGUF, Detail: fmt.Sprintf("but with %q", string(magic[:])), Mistaken: source.Mistake(src)}
+		return nil, &FormatError{Reason: NotGGUF, Detail: fmt.Sprintf("but with %q", string(magic[:])), WrongFormat: source.DetectWrongFormat(src)}
 	}
 	h := &header{alignment: defaultAlignment}
 	var err error
@@ -294,15 +294,15 @@ func (h *header) place(size int64) error {
 	slices.SortFunc(h.tensors, func(a, b Tensor) int {
 		return cmp.Or(cmp.Compare(a.Offset, b.Offset), cmp.Compare(a.Size, b.Size), strings.Compare(a.Name, b.Name))
 	})
-	room := max(size-h.data, 0)
+	space := max(size-h.data, 0)
 	end := int64(0)
 	for i := range h.tensors {
 		t := &h.tensors[i]
 		switch {
 		case t.Offset%h.alignment != 0:
 			return refuse(OffsetMisaligned, t.Name, "offset %d, alignment %d", t.Offset, h.alignment)
-		case h.data > size || t.Offset > room || int64(t.Size) > room-t.Offset:
-			return refuse(OffsetOutside, t.Name, "%d bytes at %d of the data, the file has %d", int64(t.Size), t.Offset, room)
+		case h.data > size || t.Offset > space || int64(t.Size) > space-t.Offset:
+			return refuse(OffsetOutside, t.Name, "%d bytes at %d of the data, the file has %d", int64(t.Size), t.Offset, space)
 		case t.Offset < end:
 			return refuse(OffsetsOverlap, t.Name, "it begins at %d, %q ends at %d", t.Offset, shorten(h.tensors[i-1].Name), end)
 		}

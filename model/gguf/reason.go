@@ -51,15 +51,15 @@ type FormatError struct {
 	Reason Reason
 	Name   string // the faulty tensor or key; empty if the fault concerns the whole file
 	Detail string // numbers and names; may be empty
-	// Mistaken describes the file's real type, if its first bytes identify it.
-	Mistaken error
+	// WrongFormat describes the file's real type, if its first bytes identify it.
+	WrongFormat error
 }
 
-func (e *FormatError) Unwrap() error { return e.Mistaken }
+func (e *FormatError) Unwrap() error { return e.WrongFormat }
 
 func (e *FormatError) Error() string {
-	if e.Mistaken != nil {
-		return "not a valid GGUF file: " + e.Mistaken.Error()
+	if e.WrongFormat != nil {
+		return "not a valid GGUF file: " + e.WrongFormat.Error()
 	}
 	s := string(e.Reason)
 	if e.Name != "" {

@@ -9,10 +9,10 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Attended returns the bytes of the queries, and of the keys and values together, in one block. It omits
+// AttentionBytes returns the bytes of the queries, and of the keys and values together, in one block. It omits
 // attentions whose keys depend only on the conditioning, as in cross-attention. A key or value head that
 // several query heads share counts once.
-func (r *ProgramRun) Attended() (query, keyValue tensor.Bytes) {
+func (r *ProgramRun) AttentionBytes() (query, keyValue tensor.Bytes) {
 	s := r.Block
 	tokens := make([]bool, len(s.Values)) // by value: it depends on the state's tokens
 	for _, id := range s.Inputs {

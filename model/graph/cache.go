@@ -63,7 +63,7 @@ type ProgramCache struct {
 	First, Last, Chunk int64
 	Zeroed             bool
 	FrameBytes         tensor.Bytes
-	// Past and All are the input and the output in the block's segment, and in its Parted.Each.
+	// Past and All are the input and the output in the block's segment, and in its CachedSegment.Each.
 	Past, All ValueID
 }
 

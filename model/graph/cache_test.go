@@ -73,13 +73,13 @@ func TestPastChangesOnlyTheBlocks(t *testing.T) {
 func TestRewritesKeepCaches(t *testing.T) {
 	p := causalProgram(t, causalWAN(), 3, 9)
 	launches, err := p.Stage(1, 1, false, false)
-	steady, steadyErr := p.Steady(false, 1)
+	steady, steadyErr := p.StepInvariants(false, 1)
 	if err := errors.Join(err, steadyErr); err != nil {
 		t.Fatal(err)
 	}
 	launches = graph.WithKernels(launches, "attention=int8")
-	parted := steady.Parts(launches, false).Of(func(int) bool { return true })[0]
-	if parted == nil || len(parted.Kept) != 2 || len(launches[0].Caches) != 3 {
+	parted := steady.AnalyseLaunches(launches, false).Split(func(int) bool { return true })[0]
+	if parted == nil || len(parted.Cached) != 2 || len(launches[0].Caches) != 3 {
 		t.Fatal("want three caches, and a step cache with the text's keys and values")
 	}
 	for i, c := range launches[0].Caches {
@@ -125,7 +125,7 @@ func TestValidateRefusesBadCaches(t *testing.T) {
 		},
 		"the per-step input":         func(m *graph.Model, _ *graph.Run) { m.Inputs[len(m.Inputs)-1].PerStep = false },
 		`free dimension "caches"`:    func(m *graph.Model, _ *graph.Run) { dim(m, graph.CachesDim).Name = "other" },
-		`needs the dimension "past"`: func(m *graph.Model, _ *graph.Run) { dim(m, graph.PastDim).Usual = nil },
+		`needs the dimension "past"`: func(m *graph.Model, _ *graph.Run) { dim(m, graph.PastDim).Default = nil },
 	} {
 		m := causalWAN()
 		damage(m, &m.Runs[0])

@@ -58,7 +58,7 @@ func (m *Model) validateCaches() error {
 }
 
 func (d Dim) isPast() bool {
-	return d.Name == PastDim && d.Request == "" && d.Usual != nil && d.Min == 0 && !d.Choice
+	return d.Name == PastDim && d.Request == "" && d.Default != nil && d.Min == 0 && !d.Choice
 }
 
 // checkAliasing returns an error unless the block computes the same if the cache's input and output share a

@@ -58,7 +58,7 @@ func (r *ProgramRun) Coded() (codes tensor.Bytes, repeated Cost) {
 	}
 	for i := range s.Steps {
 		st, origin := &s.Steps[i], 0
-		if st.Left {
+		if st.Skipped {
 			continue
 		}
 		for _, id := range st.In {

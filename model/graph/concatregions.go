@@ -47,7 +47,7 @@ type invariance struct {
 }
 
 // analyse propagates step invariance through a graph, starting from the inputs and constants that n lists.
-func (n Steady) analyse(g *Graph) *invariance {
+func (n StepInvariants) analyse(g *Graph) *invariance {
 	s := &invariance{Graph: g, invariant: make([]bool, len(g.Values)), pure: make([]bool, len(g.Values)), regions: make([]*concatRegion, len(g.Values))}
 	for _, ids := range [][]ValueID{g.Inputs, g.Constants} {
 		for _, id := range ids {
@@ -156,10 +156,10 @@ func (s *invariance) isSeparable(id ValueID) bool {
 }
 
 // separateInvariantRows returns a graph that computes step-invariant rows apart from the other rows,
-// wherever they share only weights. The invariant rows can then be cached (see Parted). Several nodes of
+// wherever they share only weights. The invariant rows can then be cached (see CachedSegment). Several nodes of
 // the result may use one weight, which a Model does not allow. All ids of g stay valid. The second result
 // reports for each value of g whether it is step-invariant.
-func (n Steady) separateInvariantRows(g *Graph) (_ *Graph, invariant []bool) {
+func (n StepInvariants) separateInvariantRows(g *Graph) (_ *Graph, invariant []bool) {
 	s := n.analyse(g)
 	for _, id := range g.Outputs {
 		s.regions[id].root().markMixed()
@@ -251,7 +251,7 @@ func (g *Graph) addPartValues(id ValueID, by *concatRegion) []ValueID {
 
 // invariantInAllBlocks returns the subset of n that is step-invariant before every block of a run. The
 // outputs of block g become the state of the next block, so it iterates to a fixed point.
-func (n Steady) invariantInAllBlocks(g *Graph, state []Value) Steady {
+func (n StepInvariants) invariantInAllBlocks(g *Graph, state []Value) StepInvariants {
 	for {
 		invariant, next, fewer := n.analyse(g).invariant, maps.Clone(n), false
 		for k, id := range g.Outputs {

@@ -19,7 +19,7 @@ func constant(t *testing.T, c graph.Constant) []float32 {
 	m := small().Build(arch.Options{})
 	c.Name = "under test"
 	m.Constants = append(m.Constants, c)
-	m.OpSet = m.LeastOpSet()
+	m.OpSet = m.MinOpSet()
 	if err := graph.Validate(m); err != nil {
 		t.Fatal(err)
 	}

@@ -86,7 +86,7 @@ func (m *Model) Resolve(free Dims) (Dims, error) {
 
 // Request converts the parameters of a workload or request into free dimensions. The keys of words are the
 // names that users know. For FLUX they include width and height in pixels, text_tokens and batch. A
-// missing parameter takes its default (Dim.Usual), or else 0 if that is in bounds. Other missing
+// missing parameter takes its default (Dim.Default), or else 0 if that is in bounds. Other missing
 // parameters and unknown ones are errors.
 func (m *Model) Request(words map[string]int64) (Dims, error) {
 	dims := Dims{}
@@ -101,8 +101,8 @@ func (m *Model) Request(words map[string]int64) (Dims, error) {
 			return nil, fmt.Errorf("%s: dimension %s cannot be requested", m.Arch, d.Name)
 		}
 		v, ok := words[d.Request]
-		if d.isPast() || !ok && d.Usual != nil {
-			n, err := d.Usual.Eval(dims)
+		if d.isPast() || !ok && d.Default != nil {
+			n, err := d.Default.Eval(dims)
 			if err != nil {
 				return nil, fmt.Errorf("%s: %s: %w", m.Arch, d.Request, err)
 			}

@@ -110,9 +110,9 @@ type Dim struct {
 	// Request names the request parameter that sets a free dimension, to ceil(parameter / Unit).
 	Request string
 	Unit    int64
-	// Usual is the default of a free dimension, as an expression over earlier free dimensions. If it is
+	// Default is the default of a free dimension, as an expression over earlier free dimensions. If it is
 	// nil, the default is 0, provided that Min allows it.
-	Usual *Expr
+	Default *Expr
 	// Choice marks a free dimension that selects between computations instead of giving a size. Only the
 	// shapes of a split's outputs may depend on it, and a workload does not bound it.
 	Choice bool

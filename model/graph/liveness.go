@@ -10,7 +10,7 @@ func (s *Segment) LastUses() []int {
 	last := make([]int, len(s.Values))
 	for i := range slices.Backward(s.Steps) {
 		st := &s.Steps[i]
-		if st.Left {
+		if st.Skipped {
 			continue
 		}
 		until := i

@@ -42,15 +42,15 @@ type memoryPlanner struct {
 // otherwise be larger than its own. keep disables all reuse of memory.
 func (s *Segment) planMemory(bound *Segment, keep bool) error {
 	p := &memoryPlanner{seg: s, keep: keep}
-	s.Kept = keep
+	s.RetainsValues = keep
 	p.initialise()
 	for i := range slices.Backward(s.Steps) {
-		if !s.Steps[i].Left {
+		if !s.Steps[i].Skipped {
 			p.placeInputsInOutput(i)
 		}
 	}
 	for i := range s.Steps {
-		if !s.Steps[i].Left {
+		if !s.Steps[i].Skipped {
 			p.placeOutputs(i)
 		}
 	}
@@ -71,7 +71,7 @@ func (p *memoryPlanner) initialise() {
 		p.producer[i], p.lastUse[i], p.storageOf[i] = -1, -1, -1
 	}
 	for i, st := range s.Steps {
-		if st.Left {
+		if st.Skipped {
 			continue
 		}
 		for _, id := range st.In {

@@ -87,9 +87,9 @@ func makeEmpty(v *Value) {
 	v.Shape[0] = Int(0)
 }
 
-// LeftOut omits from g the inputs that are omitted in m. g must be the model's head or a rewritten form of
+// WithOmissions omits from g the inputs that are omitted in m. g must be the model's head or a rewritten form of
 // it.
-func LeftOut(g *Graph, m *Model) (*Graph, error) {
+func WithOmissions(g *Graph, m *Model) (*Graph, error) {
 	for i := range m.Inputs {
 		if v := &m.Inputs[i]; v.Name == optionalInput && v.Shape[0].Kind == ExprInt && v.Shape[0].Value == 0 {
 			left, ok := g.withEmptyInput(v.Name)

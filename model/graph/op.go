@@ -15,7 +15,7 @@ package graph
 //	   constants. Broadcasting of the second operand of add and mul. Centred, scaled
 //	   and negative positions. Differences in shapes. Outputs of a split that are
 //	   always empty. Attrs.Plus1 and Attrs.Halves. A scale Factor that float32
-//	   cannot represent. Value.PerStep and Dim.Usual.
+//	   cannot represent. Value.PerStep and Dim.Default.
 //	5  "{i+N}" in the names of weights and taps. More than 16 runs of blocks.
 //	6  LoRAs may patch convolution kernels, tables and the biases of norms. A LoRA
 //	   tensor that does not fit is skipped, and the rest of its layer still applies.

@@ -5,14 +5,14 @@ package graph
 
 import "slices"
 
-// LeastOpSet returns the earliest op set that has every feature that m uses. A model should declare this
+// MinOpSet returns the earliest op set that has every feature that m uses. A model should declare this
 // op set, so that older builds can run it if possible.
-func (m *Model) LeastOpSet() uint32 {
+func (m *Model) MinOpSet() uint32 {
 	opSet := uint32(1)
 	for i := range m.Dims {
 		d := &m.Dims[i]
 		switch {
-		case d.Derived != nil && d.Derived.hasDiff(), d.Usual != nil:
+		case d.Derived != nil && d.Derived.hasDiff(), d.Default != nil:
 			opSet = 4
 		case d.Derived == nil && d.Min == 0:
 			opSet = max(opSet, 2) // values may be empty

@@ -49,7 +49,7 @@ func TestLeastOpSet(t *testing.T) {
 		"17 runs":        {&graph.Model{Runs: make([]graph.Run, 17)}, 5},
 		"nothing newer":  {block(graph.Node{Op: graph.OpAdd}, 1), 1},
 	} {
-		if got := c.m.LeastOpSet(); got != c.want {
+		if got := c.m.MinOpSet(); got != c.want {
 			t.Errorf("%s: op set %d, want %d", name, got, c.want)
 		}
 	}

@@ -43,7 +43,7 @@ func optional() *graph.Model {
 			{Op: graph.OpConcat, In: []graph.ValueID{3, 2}, Out: []graph.ValueID{4}},
 		},
 	}}}
-	m.OpSet = m.LeastOpSet()
+	m.OpSet = m.MinOpSet()
 	return m
 }
 

@@ -5,9 +5,9 @@ package graph
 
 import "math"
 
-// RowNumbers maps each input that holds row indices for an OpTake, anywhere in the model, to the number of
-// rows that it may index. Callers must reject a request with an index out of range (see RowOf).
-func (p *Program) RowNumbers() map[string]int64 {
+// RowIndexBounds maps each input that holds row indices for an OpTake, anywhere in the model, to the number of
+// rows that it may index. Callers must reject a request with an index out of range (see IsRowIndex).
+func (p *Program) RowIndexBounds() map[string]int64 {
 	travelling := map[string]int64{}
 	for _, s := range p.Segments()[1:] {
 		for name, n := range s.rowIndexInputs(nil) {
@@ -23,7 +23,7 @@ func (p *Program) RowNumbers() map[string]int64 {
 	return p.Head.rowIndexInputs(made)
 }
 
-// rowIndexInputs is RowNumbers for one segment. of lists values that later segments use as indices, with
+// rowIndexInputs is RowIndexBounds for one segment. of lists values that later segments use as indices, with
 // their bounds. It may be nil, and is modified.
 func (s *Segment) rowIndexInputs(of map[ValueID]int64) map[string]int64 {
 	if of == nil {
@@ -58,7 +58,7 @@ func keepMin[K comparable](m map[K]int64, k K, n int64) {
 	}
 }
 
-// RowOf reports whether v is a whole number from 0 to n-1.
-func RowOf(v float32, n int64) bool {
+// IsRowIndex reports whether v is a whole number from 0 to n-1.
+func IsRowIndex(v float32, n int64) bool {
 	return v >= 0 && float64(v) < float64(n) && float64(v) == math.Trunc(float64(v))
 }

@@ -44,7 +44,7 @@ func table() *graph.Model {
 			Nodes: []graph.Node{taken(2, 1), node(graph.OpAdd, 3, 0, 2)},
 		},
 	}
-	m.OpSet = m.LeastOpSet()
+	m.OpSet = m.MinOpSet()
 	return m
 }
 
@@ -57,15 +57,15 @@ func TestRowNumbers(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got, want := p.RowNumbers(), map[string]int64{"here": 5, "there": 3}; !maps.Equal(got, want) {
+	if got, want := p.RowIndexBounds(), map[string]int64{"here": 5, "there": 3}; !maps.Equal(got, want) {
 		t.Errorf("rows are numbered by %v, want %v", got, want)
 	}
 	for v, want := range map[float32]bool{0: true, 4: true, 5: false, -1: false, 1.5: false, float32(math.Inf(1)): false} {
-		if graph.RowOf(v, 5) != want {
+		if graph.IsRowIndex(v, 5) != want {
 			t.Errorf("%v is a row of 5: %v", v, !want)
 		}
 	}
-	if graph.RowOf(float32(math.NaN()), 5) {
+	if graph.IsRowIndex(float32(math.NaN()), 5) {
 		t.Error("NaN is a row")
 	}
 }

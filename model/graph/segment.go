@@ -65,31 +65,31 @@ type Step struct {
 	// Kernel is set on a linear whose weight a fused kernel multiplies in its stored format. It is the
 	// kernel's role in Segment.Kernels: int8, fp8, mxfp8 or nvfp4. With int8, Int8 gives the rotation.
 	Kernel string
-	// Left marks a skipped step. Either no output needs it, or the other half of a Parted executes it. Its
+	// Skipped marks a skipped step. Either no output needs it, or the other half of a CachedSegment executes it. Its
 	// weights keep their location.
-	Left bool
+	Skipped bool
 }
 
 // Segment is a graph at concrete dimensions, and the unit that an engine compiles. It has the values, ids,
 // weights and taps of its Graph. A linear over concatenated rows may have been split into one linear per
-// part, whose new values follow the others (see Steady.separateInvariantRows).
+// part, whose new values follow the others (see StepInvariants.separateInvariantRows).
 //
 // Outputs never overlap inputs, constants or the arena, so the caller must bind separate buffers. The
 // arena is reused on the assumption that the steps run in order. An engine that reorders them must respect
 // that reuse. As an exception, the input and the output of a Cache may begin at the same address.
 type Segment struct {
-	Name      string // "head", "double_blocks", "single_blocks.entry", "tail"
-	Compute   tensor.DType
-	Values    []Tensor
-	Inputs    []ValueID
-	Constants []ValueID
-	Outputs   []ValueID
-	Weights   []Weight
-	Steps     []Step
-	Taps      []Tap
-	Arena     tensor.Bytes // peak size of the live intermediate values, a multiple of Align
-	Kept      bool         // every value is still intact after an execution
-	Cost      Cost
+	Name          string // "head", "double_blocks", "single_blocks.entry", "tail"
+	Compute       tensor.DType
+	Values        []Tensor
+	Inputs        []ValueID
+	Constants     []ValueID
+	Outputs       []ValueID
+	Weights       []Weight
+	Steps         []Step
+	Taps          []Tap
+	Arena         tensor.Bytes // peak size of the live intermediate values, a multiple of Align
+	RetainsValues bool         // every value is still intact after an execution
+	Cost          Cost
 	// Kernels names the fused kernels that the engine must use, such as
 	// "attention=int8,int8=kitchen". Empty selects the reference arithmetic.
 	Kernels string
@@ -117,7 +117,7 @@ type Program struct {
 	Head      *Segment
 	Runs      []ProgramRun
 	Tail      *Segment
-	kept      bool // created by SpecialiseKept
+	kept      bool // created by SpecialiseRetained
 }
 
 // ProgramRun is a Run at concrete dimensions. Entry is nil if the run has none.

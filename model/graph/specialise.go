@@ -21,10 +21,10 @@ func Specialise(m *Model, free Dims, compute tensor.DType) (*Program, error) {
 	return specialise(m, free, compute, nil, false)
 }
 
-// SpecialiseKept is like Specialise, but gives every value except views its own memory. No value is
+// SpecialiseRetained is like Specialise, but gives every value except views its own memory. No value is
 // overwritten, so all taps can be read after a segment has run. The output is bit-identical, and the arena
 // is larger.
-func SpecialiseKept(m *Model, free Dims, compute tensor.DType) (*Program, error) {
+func SpecialiseRetained(m *Model, free Dims, compute tensor.DType) (*Program, error) {
 	return specialise(m, free, compute, nil, true)
 }
 
@@ -237,9 +237,9 @@ func (s *Segment) markDeadSteps(skipEmpty bool) {
 	}
 	for i := range slices.Backward(s.Steps) {
 		st := &s.Steps[i]
-		st.Left = !slices.ContainsFunc(st.Out, func(id ValueID) bool { return read[id] && (!skipEmpty || s.Values[id].Bytes > 0) })
+		st.Skipped = !slices.ContainsFunc(st.Out, func(id ValueID) bool { return read[id] && (!skipEmpty || s.Values[id].Bytes > 0) })
 		for _, id := range st.In {
-			read[id] = read[id] || !st.Left
+			read[id] = read[id] || !st.Skipped
 		}
 	}
 }
@@ -256,7 +256,7 @@ func (s *Segment) countCost() error {
 	}
 	for i := range s.Steps {
 		st := &s.Steps[i]
-		if st.Left {
+		if st.Skipped {
 			continue
 		}
 		if err := s.countStep(st, &c); err != nil {

@@ -257,7 +257,7 @@ func checkPlacesUntil(t *testing.T, s *graph.Segment, kept bool) {
 func TestSpecialiseKeptOverwritesNothing(t *testing.T) {
 	m := small().Build(arch.Options{})
 	for _, d := range []tensor.DType{tensor.F32, tensor.BF16} {
-		p, err := graph.SpecialiseKept(m, graph.Dims{"B": 2, "S_txt": 5, "h": 5, "w": 6}, d)
+		p, err := graph.SpecialiseRetained(m, graph.Dims{"B": 2, "S_txt": 5, "h": 5, "w": 6}, d)
 		if err != nil {
 			t.Fatal(err)
 		}

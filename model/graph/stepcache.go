@@ -10,10 +10,10 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Parted is a segment split in two for the step cache. Once computes the values that are step-invariant
+// CachedSegment is a segment split in two for the step cache. Once computes the values that are step-invariant
 // and expensive. Each computes the rest from them, in every sampling step. Both use the packed weights of
 // the original segment, and their output is bit-identical to its output.
-type Parted struct {
+type CachedSegment struct {
 	// Once reads only step-invariant inputs and constants. Its first outputs are the cached values. After
 	// them come outputs of the segment that Each omits, because only the Once of later segments reads
 	// them.
@@ -21,30 +21,30 @@ type Parted struct {
 	// Each receives the cached values as extra constants, after its own. It omits the outputs that Once
 	// computes. It is nil if no work remains.
 	Each *Segment
-	// Kept lists the cached values.
-	Kept []ValueID
-	Work float64 // saved in each sampling step, in the unit of Segment.Work
+	// Cached lists the cached values.
+	Cached []ValueID
+	Work   float64 // saved in each sampling step, in the unit of Segment.Work
 }
 
 // Bytes returns the total size of the cached values, each of them aligned.
-func (p *Parted) Bytes() (n tensor.Bytes) {
-	for _, id := range p.Kept {
+func (p *CachedSegment) Bytes() (n tensor.Bytes) {
+	for _, id := range p.Cached {
 		n += Aligned(p.Once.Values[id].Bytes)
 	}
 	return n
 }
 
-// Worth returns the work saved in each sampling step per cached byte.
-func (p *Parted) Worth() float64 { return p.Work / float64(max(p.Bytes(), 1)) }
+// SavedPerByte returns the work saved in each sampling step per cached byte.
+func (p *CachedSegment) SavedPerByte() float64 { return p.Work / float64(max(p.Bytes(), 1)) }
 
-// Steady is the set of the names of step-invariant values.
-type Steady map[string]bool
+// StepInvariants is the set of the names of step-invariant values.
+type StepInvariants map[string]bool
 
 // invariantInputs returns the step-invariant values that the head receives: conditioning and constants.
 // LoRA strengths count as conditioning although they are sent with every step, so a cache must include
 // them in its key.
-func (m *Model) invariantInputs() Steady {
-	names := Steady{}
+func (m *Model) invariantInputs() StepInvariants {
+	names := StepInvariants{}
 	for i := range m.Constants {
 		names[m.Constants[i].Name] = true
 	}
@@ -55,9 +55,9 @@ func (m *Model) invariantInputs() Steady {
 	return names
 }
 
-// Steady returns the step-invariant values at the start of a stage: conditioning, constants, and values
+// StepInvariants returns the step-invariant values at the start of a stage: conditioning, constants, and values
 // computed only from them. The stage begins with the head if head is set, and otherwise with block first.
-func (p *Program) Steady(head bool, first int) (Steady, error) {
+func (p *Program) StepInvariants(head bool, first int) (StepInvariants, error) {
 	names := p.Model.invariantInputs()
 	if head {
 		return names, nil
@@ -73,15 +73,15 @@ func (p *Program) Steady(head bool, first int) (Steady, error) {
 }
 
 // recordOutputs records in n whether each output of a launch is step-invariant.
-func (n Steady) recordOutputs(l *Launch, invariant []bool) {
+func (n StepInvariants) recordOutputs(l *Launch, invariant []bool) {
 	for k := range l.State {
 		n[l.State[k].Name] = invariant[l.Segment.Outputs[k]]
 	}
 }
 
-// Dear reports for each node of a graph whether it is worth caching. It selects the step-invariant
+// WorthCaching reports for each node of a graph whether it is worth caching. It selects the step-invariant
 // linears, the invariant nodes that depend on them, and all of their ancestors.
-func (n Steady) Dear(g *Graph) []bool {
+func (n StepInvariants) WorthCaching(g *Graph) []bool {
 	invariant, costly := make([]bool, len(g.Values)), make([]bool, len(g.Values))
 	producer := make([]int, len(g.Values))
 	for i := range producer {
@@ -114,13 +114,13 @@ func (n Steady) Dear(g *Graph) []bool {
 	return out
 }
 
-// Parts holds the analysis by which the launches of a stage are split for the step cache.
-type Parts struct {
+// StepCacheAnalysis holds the analysis by which the launches of a stage are split for the step cache.
+type StepCacheAnalysis struct {
 	launches  []Launch
 	tail      bool
 	analyses  []*invariance // by launch
 	inputBits []string      // by launch: '1' for each step-invariant input, else '0'
-	cache     map[partKey]*Parted
+	cache     map[partKey]*CachedSegment
 }
 
 type partKey struct {
@@ -128,10 +128,10 @@ type partKey struct {
 	invariant, wanted string
 }
 
-// Parts analyses the launches of a stage whose step-invariant inputs are n. tail is set if the stage
+// AnalyseLaunches analyses the launches of a stage whose step-invariant inputs are n. tail is set if the stage
 // includes the tail.
-func (n Steady) Parts(launches []Launch, tail bool) *Parts {
-	p := &Parts{launches: launches, tail: tail, cache: map[partKey]*Parted{}}
+func (n StepInvariants) AnalyseLaunches(launches []Launch, tail bool) *StepCacheAnalysis {
+	p := &StepCacheAnalysis{launches: launches, tail: tail, cache: map[partKey]*CachedSegment{}}
 	names, known := maps.Clone(n), map[partKey]*invariance{}
 	for i := range launches {
 		s := launches[i].Segment
@@ -156,12 +156,12 @@ func bit(b bool) byte {
 	return '0'
 }
 
-// Of splits each launch that may allows. An element of the result is nil if the launch stays whole, for
+// Split splits each launch that may allows. An element of the result is nil if the launch stays whole, for
 // example because caching saves too little. Values that unsplit launches read, and values that leave the
 // stage, remain available in every sampling step. Launches of one segment that cache the same values share
-// a Parted.
-func (p *Parts) Of(may func(launch int) bool) []*Parted {
-	out := make([]*Parted, len(p.launches))
+// a CachedSegment.
+func (p *StepCacheAnalysis) Split(may func(launch int) bool) []*CachedSegment {
+	out := make([]*CachedSegment, len(p.launches))
 	// read tells by name whether a later launch reads a value in every sampling step. A value that is not
 	// listed is needed only if it leaves the stage.
 	read := map[string]bool{}
@@ -173,7 +173,7 @@ func (p *Parts) Of(may func(launch int) bool) []*Parted {
 			wanted[k] = bit(is || !known && (!p.tail || i == len(p.launches)-1))
 			read[l.State[k].Name] = false
 		}
-		if may(i) && !s.Kept { // a Kept segment must compute every value
+		if may(i) && !s.RetainsValues { // a Kept segment must compute every value
 			key := partKey{s, p.inputBits[i], string(wanted)}
 			parted, known := p.cache[key]
 			if !known {
@@ -218,7 +218,7 @@ const (
 
 func (s *Segment) stepWork(st *Step) float64 {
 	var c Cost
-	if st.Left || s.countStep(st, &c) != nil { // countCost has already ruled out an error
+	if st.Skipped || s.countStep(st, &c) != nil { // countCost has already ruled out an error
 		return 0
 	}
 	work := float64(c.LinearFLOPs+c.AttentionFLOPs) + flopsPerByte*float64(c.MovedBytes)
@@ -239,7 +239,7 @@ func (s *Segment) Work() (sum float64) {
 
 // splitInvariant splits the segment for the step cache, or returns nil if that is not worthwhile. wanted
 // has a '1' for each output that is read in every sampling step. It omits the outputs of caches.
-func (s *Segment) splitInvariant(invariant []bool, wanted string) *Parted {
+func (s *Segment) splitInvariant(invariant []bool, wanted string) *CachedSegment {
 	p := &splitter{Segment: s, invariant: invariant, producer: make([]int, len(s.Values)), work: make([]float64, len(s.Steps))}
 	for i := range p.producer {
 		p.producer[i] = -1
@@ -334,7 +334,7 @@ func (p *splitter) prune(kept []ValueID) []ValueID {
 
 // buildSegments builds Once and Each for the given cached values. It returns nil if they save too little
 // or cannot be laid out.
-func (p *splitter) buildSegments(kept []ValueID) *Parted {
+func (p *splitter) buildSegments(kept []ValueID) *CachedSegment {
 	isKept := func(id ValueID) bool { return slices.Contains(kept, id) }
 	whole := 0.
 	for i, do := range p.neededSteps(p.Outputs, func(ValueID) bool { return false }) {
@@ -350,7 +350,7 @@ func (p *splitter) buildSegments(kept []ValueID) *Parted {
 	if whole-rest <= minSavedPerByte*float64(bytes) {
 		return nil // the cached values together save too little
 	}
-	out := &Parted{Kept: kept, Work: whole - rest}
+	out := &CachedSegment{Cached: kept, Work: whole - rest}
 	if out.Once = p.subSegment(".once", p.neededSteps(once, func(ValueID) bool { return false }), nil, once); out.Once == nil {
 		return nil
 	}
@@ -373,7 +373,7 @@ func (p *splitter) subSegment(suffix string, do []bool, given, outputs []ValueID
 	read := map[ValueID]bool{}
 	for i := range s.Steps {
 		st := &s.Steps[i]
-		*st = Step{Node: st.Node, Int8: st.Int8, Kernel: st.Kernel, Left: !do[i]}
+		*st = Step{Node: st.Node, Int8: st.Int8, Kernel: st.Kernel, Skipped: !do[i]}
 		if do[i] {
 			for _, id := range st.In {
 				read[id] = true

@@ -56,23 +56,23 @@ func TestPart(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			same, err := p.Steady(first == 0, first)
+			same, err := p.StepInvariants(first == 0, first)
 			if err != nil {
 				t.Fatal(err)
 			}
-			for i, x := range same.Parts(list, first == blocks).Of(func(int) bool { return true }) {
+			for i, x := range same.AnalyseLaunches(list, first == blocks).Split(func(int) bool { return true }) {
 				if x == nil {
 					continue
 				}
 				whole := list[i].Segment
-				for _, id := range x.Kept {
+				for _, id := range x.Cached {
 					got = append(got, whole.Name+" "+whole.Values[id].Name)
 				}
 				if all := whole.Cost.LinearFLOPs; x.Once.Cost.LinearFLOPs+x.Each.Cost.LinearFLOPs != all || x.Once.Cost.LinearFLOPs == 0 {
 					t.Errorf("%s, %s: linears of %d and %d FLOPs, %d in all", name, whole.Name, x.Once.Cost.LinearFLOPs, x.Each.Cost.LinearFLOPs, all)
 				}
 				for k := range whole.Steps {
-					if step := &whole.Steps[k]; step.Op == graph.OpLinear && x.Once.Steps[k].Left == x.Each.Steps[k].Left {
+					if step := &whole.Steps[k]; step.Op == graph.OpLinear && x.Once.Steps[k].Skipped == x.Each.Steps[k].Skipped {
 						t.Errorf("%s, %s: linear %s is in both parts or in none", name, whole.Name, whole.Values[step.Out[0]].Name)
 					}
 				}
@@ -122,7 +122,7 @@ func TestSharedWeights(t *testing.T) {
 func left(p *graph.Program) (out []string) {
 	for _, s := range p.Segments() {
 		for i := range s.Steps {
-			if s.Steps[i].Left {
+			if s.Steps[i].Skipped {
 				out = append(out, s.Name+" "+s.Values[s.Steps[i].Out[0]].Name)
 			}
 		}

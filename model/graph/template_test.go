@@ -64,7 +64,7 @@ func rowwise(runs int) *graph.Model {
 			},
 		}})
 	}
-	m.OpSet = m.LeastOpSet()
+	m.OpSet = m.MinOpSet()
 	return m
 }
 

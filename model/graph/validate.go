@@ -66,7 +66,7 @@ func Validate(m *Model) error {
 			return err
 		}
 	}
-	if needed := m.LeastOpSet(); m.OpSet < needed {
+	if needed := m.MinOpSet(); m.OpSet < needed {
 		return fmt.Errorf("model %s declares op set %d, but uses features of op set %d", quote(m.Arch), m.OpSet, needed)
 	}
 	return nil
@@ -113,7 +113,7 @@ func (m *Model) validateDims() error {
 			if d.Derived.mayShrink() {
 				return fmt.Errorf("dimension %q is %v, %s", d.Name, d.Derived, growthRule)
 			}
-			if d.Request != "" || d.Unit != 0 || d.Choice || d.Usual != nil {
+			if d.Request != "" || d.Unit != 0 || d.Choice || d.Default != nil {
 				return fmt.Errorf("dimension %q is derived and cannot be requested", d.Name)
 			}
 			known[d.Name] = v
@@ -125,12 +125,12 @@ func (m *Model) validateDims() error {
 		if len(d.Request) > maxNameBytes || d.Unit < 0 || d.Unit > MaxExtent || (d.Request == "") != (d.Unit == 0) {
 			return fmt.Errorf("dimension %q has an invalid request parameter or unit", d.Name)
 		}
-		if d.Usual != nil {
-			if _, err := d.Usual.Eval(known); err != nil {
+		if d.Default != nil {
+			if _, err := d.Default.Eval(known); err != nil {
 				return fmt.Errorf("dimension %q: default value: %w", d.Name, err)
 			}
-			if d.Usual.mayShrink() {
-				return fmt.Errorf("dimension %q has the default %v, %s", d.Name, d.Usual, growthRule)
+			if d.Default.mayShrink() {
+				return fmt.Errorf("dimension %q has the default %v, %s", d.Name, d.Default, growthRule)
 			}
 		}
 		known[d.Name] = d.Max

@@ -10,13 +10,13 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Words is the inverse of Request: it infers the request parameters from the shapes of the named inputs.
+// InferRequest is the inverse of Request: it infers the request parameters from the shapes of the named inputs.
 //
 // A parameter is inferred from an extent that is a single dimension or a constant multiple of one. For
 // example, x [B,16,h,w] gives batch, height and width. An input that is named like a parameter, such as
 // attention_mask, sets it to 1. Parameters that no shape determines are omitted. It returns an error for
 // an input that is unknown, has the wrong rank or contradicts another.
-func (m *Model) Words(shapes map[string]tensor.Shape) (map[string]int64, error) {
+func (m *Model) InferRequest(shapes map[string]tensor.Shape) (map[string]int64, error) {
 	free := map[string]Dim{}
 	words := map[string]int64{}
 	for _, d := range m.Dims {

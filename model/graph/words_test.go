@@ -19,7 +19,7 @@ import (
 
 var wordsModel = flux.Model{Channels: 4, Hidden: 64, Heads: 2, MLP: 128, Context: 8, Vector: 6, Double: 1, Single: 1, Axes: []int64{8, 12, 12}, Guidance: true}
 
-// Words recovers a request from the shapes of its inputs, except for parameters that no shape determines.
+// InferRequest recovers a request from the shapes of its inputs, except for parameters that no shape determines.
 func TestWordsInvertRequest(t *testing.T) {
 	m := wordsModel.Build(arch.Options{})
 	rapid.Check(t, func(t *rapid.T) {
@@ -48,7 +48,7 @@ func TestWordsInvertRequest(t *testing.T) {
 				shapes[in.Name] = in.Shape
 			}
 		}
-		got, err := m.Words(shapes)
+		got, err := m.InferRequest(shapes)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -61,12 +61,12 @@ func TestWordsInvertRequest(t *testing.T) {
 // A dimension that counts patches is inferred from an extent that counts latent cells.
 func TestWordsOfMultiples(t *testing.T) {
 	m := (hunyuan.Family{}).Smallest().Build(arch.Options{})
-	words, err := m.Words(map[string]tensor.Shape{"x": {1, 16, 3, 4, 6}, "guiding_frame_index": {1}, "context_padding": {1, 5, 64}})
+	words, err := m.InferRequest(map[string]tensor.Shape{"x": {1, 16, 3, 4, 6}, "guiding_frame_index": {1}, "context_padding": {1, 5, 64}})
 	want := map[string]int64{"batch": 1, "frames": 12, "height": 32, "width": 48, "guiding_frame_index": 1, "text_padding": 5}
 	if d := cmp.Diff(want, words); err != nil || d != "" {
 		t.Errorf("%v, %s", err, d)
 	}
-	if _, err := m.Words(map[string]tensor.Shape{"x": {1, 16, 3, 5, 6}}); err == nil || !strings.Contains(err.Error(), `tensor "x" implies height 40: must be a multiple of 16`) {
+	if _, err := m.InferRequest(map[string]tensor.Shape{"x": {1, 16, 3, 5, 6}}); err == nil || !strings.Contains(err.Error(), `tensor "x" implies height 40: must be a multiple of 16`) {
 		t.Errorf("5 rows of cells: %v", err)
 	}
 }
@@ -81,7 +81,7 @@ func TestWordsRefuse(t *testing.T) {
 		"rank":     {map[string]tensor.Shape{"x": {1, 4, 8}}, `tensor "x" has 3 dimensions, want 4`},
 		"disagree": {map[string]tensor.Shape{"x": {1, 4, 8, 8}, "y": {2, 6}}, `tensor "x" implies batch 1, but tensor "y" implies 2`},
 	} {
-		if _, err := m.Words(c.shapes); err == nil || !strings.Contains(err.Error(), c.want) {
+		if _, err := m.InferRequest(c.shapes); err == nil || !strings.Contains(err.Error(), c.want) {
 			t.Errorf("%s: %v, want %q", name, err, c.want)
 		}
 	}

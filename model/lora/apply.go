@@ -71,8 +71,8 @@ type Model struct {
 	Graph  *graph.Model
 	Params arch.Params             // the base's, unless a LoRA turns the model into another variant
 	Stored map[string]tensor.DType // dtypes by resolved weight name, including computed weights
-	// Made holds the weights that Overlay computes instead of reading them from the checkpoint, by resolved name.
-	Made map[string]Made
+	// Computed holds the weights that Overlay computes instead of reading them from the checkpoint, by resolved name.
+	Computed map[string]ComputedWeight
 	// Added lists the uses in mode Add as indices of Uses. Their strengths are in StrengthInput in this order.
 	Added  []int
 	Uses   []Use
@@ -87,8 +87,8 @@ const StrengthInput = graph.LoRAStrength
 // strengthTravel names the strengths as they pass from stage to stage.
 const strengthTravel = graph.LoRAStrength + ".travel"
 
-// Made is a weight that Overlay computes.
-type Made struct {
+// ComputedWeight is a weight that Overlay computes.
+type ComputedWeight struct {
 	Shape  tensor.Shape
 	DType  tensor.DType
 	kind   madeKind
@@ -140,7 +140,7 @@ func Apply(b Base, compute tensor.DType, uses []Use) (*Model, error) {
 	if len(uses) > MaxUses {
 		return nil, fmt.Errorf("%d LoRAs, at most %d", len(uses), MaxUses)
 	}
-	r := &rewriter{base: b, compute: compute, out: &Model{Uses: slices.Clone(uses), Made: map[string]Made{}, Stored: maps.Clone(b.Stored)}}
+	r := &rewriter{base: b, compute: compute, out: &Model{Uses: slices.Clone(uses), Computed: map[string]ComputedWeight{}, Stored: maps.Clone(b.Stored)}}
 	if err := r.take(); err != nil {
 		return nil, err
 	}
@@ -159,7 +159,7 @@ func Apply(b Base, compute tensor.DType, uses []Use) (*Model, error) {
 	}
 	r.rewrite()
 	r.merged()
-	for name, m := range r.out.Made {
+	for name, m := range r.out.Computed {
 		r.out.Stored[name] = m.DType
 	}
 	if len(r.out.Added) > 0 {
@@ -168,7 +168,7 @@ func Apply(b Base, compute tensor.DType, uses []Use) (*Model, error) {
 	if r.mergedAny {
 		r.out.Suffix += "+lora-merge"
 	}
-	r.out.Graph.OpSet = max(r.out.Graph.OpSet, r.out.Graph.LeastOpSet())
+	r.out.Graph.OpSet = max(r.out.Graph.OpSet, r.out.Graph.MinOpSet())
 	if err := graph.Validate(r.out.Graph); err != nil {
 		return nil, fmt.Errorf("model with LoRAs: %w", err)
 	}
@@ -197,7 +197,7 @@ func (r *rewriter) take() error {
 		switch {
 		case u.Mode == Add:
 			r.out.Added = append(r.out.Added, i)
-		case u.Strength == 0: // nothing of it counts, not even what it replaces, as in ComfyUI
+		case u.Strength == 0: // ignored entirely, including its replacements, as in ComfyUI
 			u.Patch = newPatch()
 		default:
 			r.mergedAny = true
@@ -283,7 +283,7 @@ func (r *rewriter) merged() {
 			if d != tensor.F32 && d != tensor.BF16 {
 				d = r.compute
 			}
-			r.out.Made[name] = Made{Shape: r.shapes[name], DType: d, kind: madeMerged, target: name}
+			r.out.Computed[name] = ComputedWeight{Shape: r.shapes[name], DType: d, kind: madeMerged, target: name}
 		}
 	}
 }

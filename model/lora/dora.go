@@ -93,7 +93,7 @@ func (o *Overlay) measure(name string, before []change, use int, p *Product, wid
 			at := p.First + int64(i)*per
 			n := min(per, p.First+p.Rows-at)
 			v := make([]float32, n*width)
-			if err := o.through(v, name, before, at, n, width); err != nil {
+			if err := o.mergedRows(v, name, before, at, n, width); err != nil {
 				return err
 			}
 			diff, err := o.difference(use, p, at, n)

@@ -68,7 +68,7 @@ func (e *elementwiseRewriter) appendTable(nodes []graph.Node, n graph.Node) []gr
 	if len(e.usesOf(table.Name)) == 0 {
 		return append(nodes, n)
 	}
-	s := &sketch{g: g, like: g.Values[final], nodes: nodes}
+	s := &nodeBuilder{g: g, like: g.Values[final], nodes: nodes}
 	y := s.node(s.like.Name+".base", n)
 	diff := e.weightedSum(s, s.like.Name+".diff", table.Name, table.Shape, n.In[0])
 	return append(s.nodes, graph.Node{Op: graph.OpAdd, In: []graph.ValueID{y, diff}, Out: []graph.ValueID{final}})
@@ -81,13 +81,13 @@ func (e *elementwiseRewriter) appendNorm(nodes []graph.Node, n graph.Node) []gra
 	scale, final := g.Weights[n.Weights[0]].Name, n.Out[0]
 	changed := slices.DeleteFunc(slices.Clone(n.Weights), func(id graph.WeightID) bool { return len(e.usesOf(g.Weights[id].Name)) == 0 })
 	if len(changed) == 0 {
-		return e.behind(nodes, e.part, n, scale, "", e.strength)
+		return e.appendLayer(nodes, e.part, n, scale, "", e.strength)
 	}
-	s := &sketch{g: g, like: g.Values[final]}
+	s := &nodeBuilder{g: g, like: g.Values[final]}
 	name := s.like.Name
 	y := s.value(name + ".unpatched")
 	n.Out = []graph.ValueID{y}
-	s.nodes = e.behind(nodes, e.part, n, scale, "", e.strength)
+	s.nodes = e.appendLayer(nodes, e.part, n, scale, "", e.strength)
 	for k, id := range changed {
 		prefix := fmt.Sprintf("%s.diff.%d", name, k)
 		diff := e.vector(s, prefix, g.Weights[id])
@@ -122,10 +122,10 @@ func (e *elementwiseRewriter) usesOf(weight string) (added []int) {
 
 // vector returns the weighted sum of the differences of a norm's weight [D], as
 // [1,…,1,D] so that it broadcasts over the sketch's values.
-func (e *elementwiseRewriter) vector(s *sketch, name string, w graph.Weight) graph.ValueID {
+func (e *elementwiseRewriter) vector(s *nodeBuilder, name string, w graph.Weight) graph.ValueID {
 	shape := slices.Repeat(tensor.Shape{1}, len(s.like.Shape))
 	shape[len(shape)-1] = w.Shape[0]
-	row := &sketch{g: s.g, like: graph.Value{Kind: graph.Compute, Shape: extents(shape)}, nodes: s.nodes}
+	row := &nodeBuilder{g: s.g, like: graph.Value{Kind: graph.Compute, Shape: extents(shape)}, nodes: s.nodes}
 	sum := e.weightedSum(row, name, w.Name, shape, e.firstRow())
 	s.nodes = row.nodes
 	return sum
@@ -133,9 +133,9 @@ func (e *elementwiseRewriter) vector(s *sketch, name string, w graph.Weight) gra
 
 // weightedSum returns Σ strength·difference over the LoRAs that change a weight.
 // Each difference is a made weight of the given shape, of which rows are taken.
-func (e *elementwiseRewriter) weightedSum(s *sketch, name, weight string, shape tensor.Shape, rows graph.ValueID) (sum graph.ValueID) {
+func (e *elementwiseRewriter) weightedSum(s *nodeBuilder, name, weight string, shape tensor.Shape, rows graph.ValueID) (sum graph.ValueID) {
 	for k, l := range e.usesOf(weight) {
-		made := Made{Shape: shape, DType: e.compute, kind: madeDifference, use: e.out.Added[l]}
+		made := ComputedWeight{Shape: shape, DType: e.compute, kind: madeDifference, use: e.out.Added[l]}
 		w := e.weights(e.part, weight, []string{fmt.Sprintf("%s.diff.%d", weight, l)}, made)
 		prefix := fmt.Sprintf("%s.%d", name, l)
 		diff := s.node(prefix, graph.Node{Op: graph.OpTake, In: []graph.ValueID{rows}, Weights: w})
@@ -150,7 +150,7 @@ func (e *elementwiseRewriter) weightedSum(s *sketch, name, weight string, shape 
 
 // strengthOf returns the strength of added LoRA l in the compute dtype, as
 // [1,…,1] so that it broadcasts over the sketch's values.
-func (e *elementwiseRewriter) strengthOf(s *sketch, l int) graph.ValueID {
+func (e *elementwiseRewriter) strengthOf(s *nodeBuilder, l int) graph.ValueID {
 	add := func(name string, shape ...int64) graph.ValueID {
 		s.g.Values = append(s.g.Values, graph.Value{Name: name, Kind: graph.Compute, Shape: extents(shape)})
 		e.cached[name] = graph.ValueID(len(s.g.Values) - 1)
@@ -208,7 +208,7 @@ func extents(s tensor.Shape) []graph.Expr {
 // differenceRows computes n rows of the difference that one LoRA makes to a
 // norm's weight or a table at strength 1. They are zero in a block that the LoRA
 // does not change.
-func (o *Overlay) differenceRows(v []float32, m Made, at, n, width int64) error {
+func (o *Overlay) differenceRows(v []float32, m ComputedWeight, at, n, width int64) error {
 	patch := o.model.Uses[m.use].Patch
 	if t, ok := patch.towards[m.target]; ok {
 		return o.addReplacement(v, m.use, m.target, t.Name, 1, at, n)

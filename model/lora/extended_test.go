@@ -71,12 +71,12 @@ func TestDifferencesOfNormsAreVectors(t *testing.T) {
 		t.Fatal(err)
 	}
 	total := int64(0)
-	for _, made := range m.Made {
+	for _, made := range m.Computed {
 		n, _ := made.Shape.Elements()
 		total += n
 	}
 	if want := 3 * wanImageToVideo.Blocks * wanWidth; total != want {
-		t.Errorf("%d elements in %v, want %d", total, m.Made, want)
+		t.Errorf("%d elements in %v, want %d", total, m.Computed, want)
 	}
 }
 
@@ -106,7 +106,7 @@ func TestControlLoRAWidensWAN(t *testing.T) {
 			switch {
 			case c.refusal != "" && (err == nil || !strings.Contains(err.Error(), c.refusal)), c.refusal == "" && err != nil:
 				t.Errorf("%s, mode %s: %v, want the refusal %q", name, mode, err, c.refusal)
-			case err == nil && m.Params.Traits().Beside.Channels != 16:
+			case err == nil && m.Params.Traits().Concat.Channels != 16:
 				t.Errorf("%s, mode %s: %+v", name, mode, m.Params)
 			}
 		}

@@ -52,21 +52,21 @@ func (p *Product) factorsOf(added int) factors {
 }
 
 // madeFactors returns the computed weights for B and, if it exists, A.
-func (r *rewriter) madeFactors(f factors) []Made {
+func (r *rewriter) madeFactors(f factors) []ComputedWeight {
 	ranks := make([]int, len(r.out.Added))
 	ranks[f.added] = int(f.bn)
-	base := Made{DType: r.compute, first: f.at.first, count: f.at.count, ranks: ranks, use: r.out.Added[f.added], factor: f}
+	base := ComputedWeight{DType: r.compute, first: f.at.first, count: f.at.count, ranks: ranks, use: r.out.Added[f.added], factor: f}
 	b, a := base, base
 	b.kind, b.Shape = madeFactorB, tensor.Shape{f.bn, f.bk}
 	if f.an == 0 {
-		return []Made{b}
+		return []ComputedWeight{b}
 	}
 	a.kind, a.Shape = madeFactorA, tensor.Shape{f.an, f.ak}
-	return []Made{b, a}
+	return []ComputedWeight{b, a}
 }
 
 // factorRows computes rows of a factor. They are zeros for a block that the file does not change in this way.
-func (o *Overlay) factorRows(v []float32, m Made, at, n int64) error {
+func (o *Overlay) factorRows(v []float32, m ComputedWeight, at, n int64) error {
 	for i := range o.model.Uses[m.use].Patch.Products[m.target] {
 		p := &o.model.Uses[m.use].Patch.Products[m.target][i]
 		if p.crossed() > 0 || p.factorsOf(m.factor.added) != m.factor {
@@ -91,16 +91,16 @@ func (o *Overlay) factorRows(v []float32, m Made, at, n int64) error {
 	return nil
 }
 
-// sketch builds graph nodes whose outputs have the kind and shape of one template value, except in the last
+// nodeBuilder builds graph nodes whose outputs have the kind and shape of one template value, except in the last
 // dimensions.
-type sketch struct {
+type nodeBuilder struct {
 	g     *graph.Graph
 	like  graph.Value
 	nodes []graph.Node
 }
 
 // value adds a value. The dimensions in last replace the template's last dimension.
-func (s *sketch) value(name string, last ...graph.Expr) graph.ValueID {
+func (s *nodeBuilder) value(name string, last ...graph.Expr) graph.ValueID {
 	v := graph.Value{Name: name, Kind: s.like.Kind, Shape: slices.Clone(s.like.Shape)}
 	if len(last) > 0 {
 		v.Shape = append(v.Shape[:len(v.Shape)-1], last...)
@@ -110,7 +110,7 @@ func (s *sketch) value(name string, last ...graph.Expr) graph.ValueID {
 }
 
 // node adds a node with one output.
-func (s *sketch) node(name string, n graph.Node, last ...graph.Expr) graph.ValueID {
+func (s *nodeBuilder) node(name string, n graph.Node, last ...graph.Expr) graph.ValueID {
 	out := s.value(name, last...)
 	n.Out = []graph.ValueID{out}
 	s.nodes = append(s.nodes, n)
@@ -118,7 +118,7 @@ func (s *sketch) node(name string, n graph.Node, last ...graph.Expr) graph.Value
 }
 
 // kronecker adds nodes that compute strength·(A⊗B)·x, or strength·B·x without an A. The weights w are B and A.
-func (s *sketch) kronecker(name string, x, strength graph.ValueID, f factors, ranks []int, w []graph.WeightID) graph.ValueID {
+func (s *nodeBuilder) kronecker(name string, x, strength graph.ValueID, f factors, ranks []int, w []graph.WeightID) graph.ValueID {
 	one := func(op graph.Op, in graph.ValueID) graph.Node { return graph.Node{Op: op, In: []graph.ValueID{in}} }
 	swap := func(in graph.ValueID) graph.Node {
 		perm := make([]int, len(s.like.Shape)+1)
@@ -146,7 +146,7 @@ func (s *sketch) kronecker(name string, x, strength graph.ValueID, f factors, ra
 }
 
 // add adds nodes that compute out as y plus d, where d starts at column at.first.
-func (s *sketch) add(name string, y, d, out graph.ValueID, at group) {
+func (s *nodeBuilder) add(name string, y, d, out graph.ValueID, at group) {
 	width := s.like.Shape[len(s.like.Shape)-1].Value // constant for a linear
 	if at.first == 0 && at.count == width {
 		s.nodes = append(s.nodes, graph.Node{Op: graph.OpAdd, In: []graph.ValueID{y, d}, Out: []graph.ValueID{out}})

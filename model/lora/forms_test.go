@@ -230,9 +230,9 @@ func same(t *testing.T, m opened, got, want checkpoint.File) {
 	const strength = 0.7
 	a, over := overlay(t, m, tensor.F32, []checkpoint.File{got}, lora.Merge, strength)
 	b, wanted := overlay(t, m, tensor.F32, []checkpoint.File{want}, lora.Merge, strength)
-	names := slices.Sorted(maps.Keys(b.Made))
-	if !slices.Equal(slices.Sorted(maps.Keys(a.Made)), names) || len(names) == 0 {
-		t.Fatalf("%v are changed, want %v", slices.Sorted(maps.Keys(a.Made)), names)
+	names := slices.Sorted(maps.Keys(b.Computed))
+	if !slices.Equal(slices.Sorted(maps.Keys(a.Computed)), names) || len(names) == 0 {
+		t.Fatalf("%v are changed, want %v", slices.Sorted(maps.Keys(a.Computed)), names)
 	}
 	for _, w := range names {
 		x, _, err := over.Float32s(w)
@@ -288,8 +288,8 @@ func TestShapesAndNumbers(t *testing.T) {
 func TestStrengthZeroLeavesOut(t *testing.T) {
 	m := openModel(t, fluxRoot, "dev", "model.safetensors")
 	with, _ := overlay(t, m, tensor.BF16, []checkpoint.File{loraFile(t, "bfl-control"), loraFile(t, "native")}, lora.Merge, 0, 0)
-	if len(with.Made) > 0 || with.Suffix != "" || !reflect.DeepEqual(with.Params, m.Params) {
-		t.Errorf("made %v, class %q, %+v", slices.Sorted(maps.Keys(with.Made)), with.Suffix, with.Params)
+	if len(with.Computed) > 0 || with.Suffix != "" || !reflect.DeepEqual(with.Params, m.Params) {
+		t.Errorf("made %v, class %q, %+v", slices.Sorted(maps.Keys(with.Computed)), with.Suffix, with.Params)
 	}
 }
 
@@ -334,8 +334,8 @@ func TestAlphaOfMetadata(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if again := lora.ReadScale(f.Unread.Metadata()); again != f.Unread {
-			t.Errorf("%+v is read back as %+v", f.Unread, again)
+		if again := lora.ReadScale(f.MetadataScale.Metadata()); again != f.MetadataScale {
+			t.Errorf("%+v is read back as %+v", f.MetadataScale, again)
 		}
 		p := lora.Match(m.base.Graph, m.Params, f)
 		if p.Layers != 1 || (len(p.Unused) == 1) != (c.want != nil) {

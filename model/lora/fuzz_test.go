@@ -63,7 +63,7 @@ func FuzzHeader(f *testing.F) {
 			return
 		}
 		patch := lora.Match(base.Graph, params, parsed)
-		named := len(parsed.Loose)
+		named := len(parsed.Unassigned)
 		for _, c := range parsed.Changes {
 			named += len(c.Keys)
 		}

@@ -39,7 +39,7 @@ func (r *rewriter) part(p part, input, travel graph.Value) {
 			if len(n.Weights) > 1 {
 				bias = g.Weights[n.Weights[1]].Name
 			}
-			nodes = r.behind(nodes, p, n, g.Weights[n.Weights[0]].Name, bias, bind)
+			nodes = r.appendLayer(nodes, p, n, g.Weights[n.Weights[0]].Name, bias, bind)
 		case len(n.Weights) == 0:
 			nodes = append(nodes, n)
 		case n.Op == graph.OpTake:
@@ -80,9 +80,9 @@ func (r *rewriter) groups(weight, bias string, p part) []group {
 	return slices.SortedFunc(maps.Keys(all), func(a, b group) int { return cmp.Or(cmp.Compare(a.first, b.first), cmp.Compare(b.count, a.count)) })
 }
 
-// behind appends a linear or a norm, followed by the nodes that add its differences. The last node produces the
+// appendLayer appends a linear or a norm, followed by the nodes that add its differences. The last node produces the
 // original output value, so the rest of the graph is unchanged.
-func (r *rewriter) behind(nodes []graph.Node, p part, n graph.Node, weight, bias string, strength func() graph.ValueID) []graph.Node {
+func (r *rewriter) appendLayer(nodes []graph.Node, p part, n graph.Node, weight, bias string, strength func() graph.ValueID) []graph.Node {
 	g := p.graph
 	groups, factors := r.groups(weight, bias, p), r.factors(weight, p)
 	left := len(groups) + len(factors)
@@ -91,7 +91,7 @@ func (r *rewriter) behind(nodes []graph.Node, p part, n graph.Node, weight, bias
 	}
 	final := n.Out[0]
 	made := g.Values[final]
-	b := &sketch{g: g, like: made, nodes: nodes}
+	b := &nodeBuilder{g: g, like: made, nodes: nodes}
 	y := b.value(made.Name + ".base")
 	n.Out = []graph.ValueID{y}
 	b.nodes = append(b.nodes, n)
@@ -131,11 +131,11 @@ func (r *rewriter) behind(nodes []graph.Node, p part, n graph.Node, weight, bias
 }
 
 // weights adds computed weights to a part's graph and records them for every block.
-func (r *rewriter) weights(p part, target string, names []string, made ...Made) (ids []graph.WeightID) {
+func (r *rewriter) weights(p part, target string, names []string, made ...ComputedWeight) (ids []graph.WeightID) {
 	for k, m := range made {
 		for i := range p.count {
 			m.target = graph.Resolve(target, int(i))
-			r.out.Made[graph.Resolve(names[k], int(i))] = m
+			r.out.Computed[graph.Resolve(names[k], int(i))] = m
 		}
 		ids = append(ids, graph.WeightID(len(p.graph.Weights)))
 		p.graph.Weights = append(p.graph.Weights, graph.Weight{Name: names[k], Shape: m.Shape})
@@ -144,7 +144,7 @@ func (r *rewriter) weights(p part, target string, names []string, made ...Made) 
 }
 
 // make returns the down and up weights of a group. Each rank is the maximum over the blocks.
-func (r *rewriter) make(weight, bias string, at group, p part) (down, up Made) {
+func (r *rewriter) make(weight, bias string, at group, p part) (down, up ComputedWeight) {
 	ranks := make([]int, len(r.out.Added))
 	biased := false
 	var shape tensor.Shape
@@ -168,7 +168,7 @@ func (r *rewriter) make(weight, bias string, at group, p part) (down, up Made) {
 	if biased {
 		wide += int64(len(ranks))
 	}
-	base := Made{DType: r.compute, first: at.first, count: at.count, ranks: ranks, bias: biased}
+	base := ComputedWeight{DType: r.compute, first: at.first, count: at.count, ranks: ranks, bias: biased}
 	down, up = base, base
 	down.kind, down.Shape = madeDown, tensor.Shape{sum, shape[len(shape)-1]} // square for a norm
 	up.kind, up.Shape = madeUp, tensor.Shape{at.count, wide}

@@ -236,7 +236,7 @@ func forward(t *testing.T, m opened, with *lora.Model, o *lora.Overlay, strength
 		in[x.Name] = v
 	}
 	machine := refexec.Machine{Program: p, Weight: func(name string) ([]float32, error) {
-		if _, ok := with.Made[name]; ok {
+		if _, ok := with.Computed[name]; ok {
 			v, _, err := o.Float32s(name)
 			return v, err
 		}
@@ -322,10 +322,10 @@ func TestMergeIntoOtherFiles(t *testing.T) {
 		m := openModel(t, fluxRoot, "..", path)
 		with, quantised := overlay(t, m, tensor.F32, []checkpoint.File{loraFile(t, "kohya")}, lora.Merge, 0.7)
 		_, unchanged := overlay(t, m, tensor.F32, []checkpoint.File{loraFile(t, "kohya")}, lora.Merge, nothing)
-		if len(with.Made) == 0 {
+		if len(with.Computed) == 0 {
 			t.Fatalf("%s: nothing is merged", path)
 		}
-		for name := range with.Made {
+		for name := range with.Computed {
 			if m.Stored[name] == tensor.BF16 {
 				continue // rounded to bf16 again
 			}

@@ -21,7 +21,7 @@ import (
 type Pair struct {
 	Up, Down          Tensor
 	Alpha             string   // name of a scalar tensor, or "" for a factor of 1
-	Given             *float32 // alpha as a value, if it is not stored in a tensor
+	AlphaValue        *float32 // alpha as a value, if it is not stored in a tensor
 	First, From, Rows int64
 }
 
@@ -131,7 +131,7 @@ func Match(g *graph.Model, p arch.Params, f *File) *Patch {
 	for _, c := range order {
 		m.match(c, &all, out)
 	}
-	for _, t := range f.Loose {
+	for _, t := range f.Unassigned {
 		if found, err := m.loose(t); err != nil {
 			out.Unused = append(out.Unused, Note{[]string{t.Name}, err.Error()})
 		} else {

@@ -48,10 +48,10 @@ func (o *Overlay) changes(name string) (all []change) {
 	return all
 }
 
-// through computes n rows of a weight with changes applied. It dequantises the base weight to float32 and pads new
+// mergedRows computes n rows of a weight with changes applied. It dequantises the base weight to float32 and pads new
 // columns with zeros. It then computes w + strength·factor·difference for each change in turn. Products are summed
 // over the rank first, as in ComfyUI.
-func (o *Overlay) through(v []float32, name string, changes []change, at, n, width int64) error {
+func (o *Overlay) mergedRows(v []float32, name string, changes []change, at, n, width int64) error {
 	if err := o.base(v, name, at, n, width); err != nil {
 		return err
 	}

@@ -49,8 +49,8 @@ func NewOverlay(base checkpoint.File, source func(string) arch.Source, m *Model,
 		return nil, fmt.Errorf("%d LoRA files for %d LoRAs", len(files), len(m.Uses))
 	}
 	offset := int64(0)
-	for _, name := range slices.Sorted(maps.Keys(m.Made)) {
-		made := m.Made[name]
+	for _, name := range slices.Sorted(maps.Keys(m.Computed)) {
+		made := m.Computed[name]
 		n, err := made.Shape.Bytes(made.DType)
 		if err != nil {
 			return nil, fmt.Errorf("weight %s: %w", name, err)
@@ -78,7 +78,7 @@ func readAlphas(f checkpoint.File, p *Patch) (map[string]float32, error) {
 	}
 	for _, products := range p.Products {
 		for _, x := range products {
-			names[x.Alpha] = x.Over > 0 || names[x.Alpha]
+			names[x.Alpha] = x.AlphaRank > 0 || names[x.Alpha]
 		}
 	}
 	out := map[string]float32{}
@@ -146,7 +146,7 @@ func (o *Overlay) ReadPart(dst []byte, part int, offset int64) error {
 		from := offset - t.Offset
 		n := min(int64(len(dst)), int64(t.Size)-from)
 		name := t.Name[len(madePrefix):]
-		if err := o.fill(dst[:n], name, o.model.Made[name], from); err != nil {
+		if err := o.fill(dst[:n], name, o.model.Computed[name], from); err != nil {
 			return fmt.Errorf("weight %s with LoRAs: %w", name, err)
 		}
 		dst, offset = dst[n:], offset+n
@@ -188,7 +188,7 @@ func (o *Overlay) Close() error {
 const stretchValues = 1 << 18
 
 // fill computes the bytes of a computed weight, starting at offset. It processes the rows in parallel.
-func (o *Overlay) fill(dst []byte, name string, m Made, offset int64) error {
+func (o *Overlay) fill(dst []byte, name string, m ComputedWeight, offset int64) error {
 	width := rowWidth(m.Shape)
 	if m.kind == madeMerged || m.kind == madeDifference {
 		width = rowWidth(o.model.shapes[m.target])
@@ -239,7 +239,7 @@ func encode(dst []byte, v []float32, d tensor.DType) error {
 }
 
 // rows computes n rows of a computed weight.
-func (o *Overlay) rows(v []float32, name string, m Made, at, n, width int64) error {
+func (o *Overlay) rows(v []float32, name string, m ComputedWeight, at, n, width int64) error {
 	switch m.kind {
 	case madeDown:
 		return o.down(v, m, at, n, width)
@@ -250,5 +250,5 @@ func (o *Overlay) rows(v []float32, name string, m Made, at, n, width int64) err
 	case madeDifference:
 		return o.differenceRows(v, m, at, n, width)
 	}
-	return o.through(v, name, o.changes(name), at, n, width)
+	return o.mergedRows(v, name, o.changes(name), at, n, width)
 }

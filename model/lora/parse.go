@@ -70,14 +70,14 @@ type Change struct {
 
 // File is a parsed header.
 type File struct {
-	Changes []Change // sorted by layer name
-	Style   string   // the key style, for display: "kohya", "diffusers", "ComfyUI", "BFL", "client"
-	Rank    int64    // the largest rank
-	Loose   []Tensor // tensors with an unknown ending, or that belong to no patch
+	Changes    []Change // sorted by layer name
+	Style      string   // the key style, for display: "kohya", "diffusers", "ComfyUI", "BFL", "client"
+	Rank       int64    // the largest rank
+	Unassigned []Tensor // tensors with an unknown ending, or that belong to no patch
 	// Patches are set instead of Changes for a file that lists them.
 	Patches []WeightPatch
-	// Unread is the alpha in the file's metadata. It is not applied.
-	Unread Scale
+	// MetadataScale is the alpha in the file's metadata. It is not applied.
+	MetadataScale Scale
 }
 
 // Limits on a header. The file reader has already limited its size.
@@ -121,8 +121,8 @@ func endings() []ending {
 	}
 }
 
-// Looks reports whether names belong to a LoRA file: at least one has the suffix of a weight difference.
-func Looks(names []string) bool {
+// HasLoRANames reports whether names belong to a LoRA file: at least one has the suffix of a weight difference.
+func HasLoRANames(names []string) bool {
 	all := endings()
 	return slices.ContainsFunc(names, func(name string) bool {
 		_, e := cut(all, name)
@@ -189,7 +189,7 @@ func Parse(tensors []Tensor) (*File, error) {
 	for _, t := range sorted {
 		layer, e := cut(all, t.Name)
 		if e.text == "" {
-			f.Loose = append(f.Loose, t)
+			f.Unassigned = append(f.Unassigned, t)
 			continue
 		}
 		found = found || e.role != Alpha

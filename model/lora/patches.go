@@ -52,8 +52,8 @@ type WeightPatch struct {
 	// Reshape is the shape to which a pair pads the weight with zeros. It is nil
 	// for a weight that keeps its shape.
 	Reshape tensor.Shape
-	// Foreign lists the entry's unknown properties. Match refuses such a patch.
-	Foreign string
+	// UnknownFields lists the entry's unknown properties. Match refuses such a patch.
+	UnknownFields string
 }
 
 // keys returns the patch's name for messages.
@@ -66,7 +66,7 @@ func Read(tensors []Tensor, metadata map[string]string) (*File, error) {
 	}
 	f, err := Parse(tensors)
 	if err == nil {
-		f.Unread = ReadScale(metadata)
+		f.MetadataScale = ReadScale(metadata)
 	}
 	return f, err
 }
@@ -115,7 +115,7 @@ func ParsePatches(text string, tensors []Tensor) (*File, error) {
 	}
 	for _, t := range tensors {
 		if !used[t.Name] {
-			f.Loose = append(f.Loose, t)
+			f.Unassigned = append(f.Unassigned, t)
 		}
 	}
 	return f, nil
@@ -141,7 +141,7 @@ func readPatch(fields map[string]json.RawMessage, known map[string]Tensor) (p We
 		}
 	}
 	slices.Sort(foreign)
-	p.Foreign = strings.Join(foreign, ", ")
+	p.UnknownFields = strings.Join(foreign, ", ")
 	switch {
 	case err != nil:
 		return p, err
@@ -203,7 +203,7 @@ func (m *model) matchPatches(f *File, out *Patch) {
 			out.Layers++
 		}
 	}
-	for _, t := range f.Loose {
+	for _, t := range f.Unassigned {
 		refuse([]string{t.Name}, "no patch has this tensor")
 	}
 	slices.SortStableFunc(out.Refused, func(a, b Note) int { return cmp.Compare(a.Keys[0], b.Keys[0]) })
@@ -248,8 +248,8 @@ func (m *model) patch(p *WeightPatch, out *Patch) error {
 	switch {
 	case !ok || len(shape) == 0:
 		return errors.New("this model has no weight of that name")
-	case p.Foreign != "":
-		return fmt.Errorf("%s of a patch", p.Foreign)
+	case p.UnknownFields != "":
+		return fmt.Errorf("%s of a patch", p.UnknownFields)
 	case p.Reshape != nil && (p.Kind != patchLoRA || p.Offset != nil):
 		return errors.New("reshape needs a patch of type lora without an offset")
 	}
@@ -273,9 +273,9 @@ func (m *model) patch(p *WeightPatch, out *Patch) error {
 	}
 	for _, x := range found {
 		if x.pair != nil {
-			x.pair.Given = p.Alpha
+			x.pair.AlphaValue = p.Alpha
 		} else {
-			x.product.Given = p.Alpha
+			x.product.AlphaValue = p.Alpha
 		}
 		if p.Reshape != nil {
 			if x.pair == nil || !matrix(Tensor{Shape: p.Reshape}).Shape.Equal(tensor.Shape{shape[0], x.pair.Down.Shape[1]}) {

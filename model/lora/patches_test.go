@@ -189,9 +189,9 @@ func TestPatchesEqualTheirFile(t *testing.T) {
 			}
 			fileModel, fileOver := over(want)
 			blobModel, blobOver := over(got)
-			names := slices.Sorted(maps.Keys(fileModel.Made))
-			if !slices.Equal(slices.Sorted(maps.Keys(blobModel.Made)), names) || len(names) == 0 {
-				t.Fatalf("%s, %s: the file makes %v, the patches %v", name, mode, names, slices.Sorted(maps.Keys(blobModel.Made)))
+			names := slices.Sorted(maps.Keys(fileModel.Computed))
+			if !slices.Equal(slices.Sorted(maps.Keys(blobModel.Computed)), names) || len(names) == 0 {
+				t.Fatalf("%s, %s: the file makes %v, the patches %v", name, mode, names, slices.Sorted(maps.Keys(blobModel.Computed)))
 			}
 			for _, w := range names {
 				a, shape, err := fileOver.Float32s(w)
@@ -346,7 +346,7 @@ func FuzzPatches(f *testing.F) {
 		if err != nil {
 			return
 		}
-		parsed.Loose = nil
+		parsed.Unassigned = nil
 		for _, mode := range []lora.Mode{lora.Add, lora.Merge} {
 			patch := lora.Match(base.Graph, m, parsed)
 			if len(patch.Pairs)+len(patch.Full) > 0 && patch.Err() == nil && patch.Layers != len(parsed.Patches) {

@@ -40,14 +40,14 @@ type Product struct {
 	A, B Factor
 	// Magnitude holds DoRA's target norms for the rows [n,1] or columns [1,k] of the changed weight. Its name is
 	// empty without DoRA.
-	Magnitude Tensor
-	Alpha     string   // see Pair
-	Given     *float32 // see Pair
-	Over      int64    // the rank that divides alpha, or 0 to ignore alpha
-	K         int64    // columns of the weight
-	First     int64
-	Rows      int64
-	parts     []rows // maps the difference's rows to the weight's
+	Magnitude  Tensor
+	Alpha      string   // see Pair
+	AlphaValue *float32 // see Pair
+	AlphaRank  int64    // the rank that divides alpha, or 0 to ignore alpha
+	K          int64    // columns of the weight
+	First      int64
+	Rows       int64
+	parts      []rows // maps the difference's rows to the weight's
 }
 
 func (p *Product) dora() bool { return p.Magnitude.Name != "" }
@@ -160,11 +160,11 @@ func (c *Change) factors() (p *Product, err error) {
 	}
 	for _, f := range []Factor{p.A, p.B} {
 		if f.pair() {
-			p.Over = f.Down.Shape[0]
+			p.AlphaRank = f.Down.Shape[0]
 		}
 	}
 	if p.Form == FormLoHa {
-		p.Over = p.A.Down.Shape[0]
+		p.AlphaRank = p.A.Down.Shape[0]
 	}
 	return p, nil
 }
@@ -282,14 +282,14 @@ func (o *Overlay) kronecker(out []float32, use int, p *Product, first, count int
 // factorOf returns p's scale without the strength: alpha/rank, or 1.
 func (o *Overlay) factorOf(use int, p *Product) float32 {
 	switch {
-	case p.Over == 0:
+	case p.AlphaRank == 0:
 		return 1
-	case p.Given != nil:
-		return *p.Given / float32(p.Over)
+	case p.AlphaValue != nil:
+		return *p.AlphaValue / float32(p.AlphaRank)
 	case p.Alpha == "":
 		return 1
 	}
-	return o.alphas[use][p.Alpha] / float32(p.Over)
+	return o.alphas[use][p.Alpha] / float32(p.AlphaRank)
 }
 
 // whole returns n rows of p's difference at strength 1. first is relative to p.First.
@@ -304,7 +304,7 @@ func (o *Overlay) whole(use int, weight string, p *Product, first, n int64) ([]f
 	}
 	before, width := o.changes(weight), o.model.shapes[weight][1]
 	old := make([]float32, n*width)
-	if err := o.through(old, weight, before, at, n, width); err != nil {
+	if err := o.mergedRows(old, weight, before, at, n, width); err != nil {
 		return nil, err
 	}
 	now := slices.Clone(old)

@@ -86,7 +86,7 @@ func (s Scale) Metadata() map[string]string {
 // noteScale adds a note that the metadata's alpha is not applied. It adds none if the scale is 1 or the tensors
 // include an alpha.
 func (f *File) noteScale(out *Patch) {
-	s := f.Unread
+	s := f.MetadataScale
 	has := func(c Change) bool { _, ok := c.Tensors[Alpha]; return ok }
 	if !s.valid() || s.Strength() == 1 || out.Layers == 0 || slices.ContainsFunc(f.Changes, has) {
 		return

@@ -83,8 +83,8 @@ func readNumber(f checkpoint.File, name string) (float64, error) {
 // scale returns a pair's factor: alpha/rank, or 1 without an alpha.
 func (o *Overlay) scale(use int, p Pair) float32 {
 	switch {
-	case p.Given != nil:
-		return *p.Given / float32(p.Rank())
+	case p.AlphaValue != nil:
+		return *p.AlphaValue / float32(p.Rank())
 	case p.Alpha == "":
 		return 1
 	}
@@ -93,7 +93,7 @@ func (o *Overlay) scale(use int, p Pair) float32 {
 
 // down computes rows of the vertically stacked down matrices of all added uses. Each is padded with zeros to its
 // rank in m.
-func (o *Overlay) down(v []float32, m Made, at, n, width int64) error {
+func (o *Overlay) down(v []float32, m ComputedWeight, at, n, width int64) error {
 	begin := int64(0)
 	for l, u := range o.model.Added {
 		end := begin + int64(m.ranks[l])
@@ -113,7 +113,7 @@ func (o *Overlay) down(v []float32, m Made, at, n, width int64) error {
 
 // up computes rows of the horizontally stacked up matrices of all added uses, multiplied by their factors. If
 // m.bias is set, one column per use follows with its bias difference.
-func (o *Overlay) up(v []float32, m Made, at, n, width int64) error {
+func (o *Overlay) up(v []float32, m ComputedWeight, at, n, width int64) error {
 	begin := int64(0)
 	for l, u := range o.model.Added {
 		end := begin + int64(m.ranks[l])
@@ -147,7 +147,7 @@ func (o *Overlay) up(v []float32, m Made, at, n, width int64) error {
 }
 
 // terms returns the differences of one use that belong in m.
-func (o *Overlay) terms(use int, m Made) (out []term) {
+func (o *Overlay) terms(use int, m ComputedWeight) (out []term) {
 	for _, t := range o.model.Uses[use].Patch.terms(m.target) {
 		if t.at() == (group{m.first, m.count}) {
 			out = append(out, t)

@@ -90,7 +90,7 @@ func Match(file, ref string) int {
 		return 0
 	case want == name:
 		score = 2
-	case want == checkpoint.Stem(name), want == bare, checkpoint.Named(bare) && want == checkpoint.Stem(bare):
+	case want == checkpoint.Stem(name), want == bare, checkpoint.IsCheckpointName(bare) && want == checkpoint.Stem(bare):
 		score = 1
 	default:
 		return 0

@@ -30,8 +30,8 @@ func (t Transfer) Compressed() float64 {
 	return max(n/t.Ratio/t.Link, n/t.Decode) + min(n, GroupBytes)/t.Decode
 }
 
-// Pays reports whether compression makes the transfer faster.
-func (t Transfer) Pays() bool {
+// IsWorthCompressing reports whether compression makes the transfer faster.
+func (t Transfer) IsWorthCompressing() bool {
 	return t.Bytes > 0 && t.Ratio > 1 && t.Link > 0 && t.Decode > 0 && t.Compressed() < worth*t.Plain()
 }
 

@@ -95,32 +95,32 @@ func (d *Decoder) DecodeInPlace(buf []byte, ends []uint32) error {
 }
 
 // plane returns a plane's bytes. A raw plane is returned as it is, and others are decoded into the first argument.
-func (d *Decoder) plane(room, coded []byte, method uint32) ([]byte, error) {
+func (d *Decoder) plane(space, coded []byte, method uint32) ([]byte, error) {
 	switch method {
 	case methodRaw:
-		if len(coded) != len(room) {
-			return nil, fmt.Errorf("%d bytes for %d", len(coded), len(room))
+		if len(coded) != len(space) {
+			return nil, fmt.Errorf("%d bytes for %d", len(coded), len(space))
 		}
 		return coded, nil
 	case methodRun:
 		if len(coded) != 1 {
 			return nil, fmt.Errorf("a run of %d values", len(coded))
 		}
-		for i := range room {
-			room[i] = coded[0]
+		for i := range space {
+			space[i] = coded[0]
 		}
-		return room, nil
+		return space, nil
 	case methodHuff:
 		var err error
 		if d.scratch, coded, err = huff0.ReadTable(coded, d.scratch); err != nil {
 			return nil, err
 		}
-		out, err := d.scratch.Decoder().Decompress4X(room[:0:len(room)], coded)
+		out, err := d.scratch.Decoder().Decompress4X(space[:0:len(space)], coded)
 		if err != nil {
 			return nil, err
 		}
-		if len(out) != len(room) {
-			return nil, fmt.Errorf("%d bytes for %d", len(out), len(room))
+		if len(out) != len(space) {
+			return nil, fmt.Errorf("%d bytes for %d", len(out), len(space))
 		}
 		return out, nil
 	}

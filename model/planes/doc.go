@@ -6,7 +6,7 @@
 // exponent plane. Signs and mantissas are nearly random and are stored as they are.
 //
 // Data is coded in independent chunks of [ChunkBytes], so chunks can be decoded in parallel and while others
-// are still in transit. Compression helps only on slow links, and [Pays] decides when.
+// are still in transit. Compression helps only on slow links, and [IsWorthCompressing] decides when.
 //
 // agent/donor, the planner and benchmarks import it. It is the only importer of klauspost/compress. It reads no
 // clock and never allocates by a length from its input.

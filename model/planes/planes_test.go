@@ -287,7 +287,7 @@ func TestPays(t *testing.T) {
 	} {
 		x := block
 		tc.edit(&x)
-		if got := x.Pays(); got != tc.want {
+		if got := x.IsWorthCompressing(); got != tc.want {
 			t.Errorf("%s: %v, plain %.2f s, compressed %.2f s", tc.name, got, x.Plain(), x.Compressed())
 		}
 	}
@@ -299,7 +299,7 @@ func TestPays(t *testing.T) {
 		}
 		slow := x
 		slow.Link /= rapid.Float64Range(1, 100).Draw(t, "slower")
-		if x.Pays() && !slow.Pays() {
+		if x.IsWorthCompressing() && !slow.IsWorthCompressing() {
 			t.Errorf("%+v pays, %+v does not", x, slow)
 		}
 	})

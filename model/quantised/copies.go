@@ -27,7 +27,7 @@ func partsDiffer(tensors []Tensor) bool {
 	return false
 }
 
-// Copy returns the weight converted to dtype d, with its scale included (see [As]). It returns nil if there is no
+// Copy returns the weight converted to dtype d, with its scale included (see [CopyName]). It returns nil if there is no
 // such conversion.
 func (w *Weight) Copy(d tensor.DType) *Weight {
 	if w.Refused != nil || len(w.Shape) == 0 || w.Shape[0] < 1 || !w.DType.Float() {
@@ -37,7 +37,7 @@ func (w *Weight) Copy(d tensor.DType) *Weight {
 	for _, n := range w.Shape[1:] {
 		width *= n
 	}
-	out := &Weight{Tensor: Tensor{As(d, w.Name), d, w.Shape}}
+	out := &Weight{Tensor: Tensor{CopyName(d, w.Name), d, w.Shape}}
 	switch {
 	case d == tensor.F32:
 		out.made = w.floats(width)

@@ -88,7 +88,7 @@ func (r *reader) described(metadata map[string]string) (map[string]description, 
 // invalid.
 func Join(metadata map[string]string, parts []map[string]string) {
 	layers := map[string]json.RawMessage{}
-	said := 0
+	described := 0
 	for _, part := range parts {
 		text, ok := part[metadataKey]
 		if !ok {
@@ -101,9 +101,9 @@ func Join(metadata map[string]string, parts []map[string]string) {
 			return
 		}
 		maps.Copy(layers, q.Layers)
-		said++
+		described++
 	}
-	if said < 2 {
+	if described < 2 {
 		return
 	}
 	if text, err := json.Marshal(map[string]any{"layers": layers}); err == nil {

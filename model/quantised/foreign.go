@@ -71,7 +71,7 @@ func (r *reader) unscaled(tensors []Tensor) {
 			if !ok || !slices.Contains(eight, weight.DType) || strings.HasPrefix(own[0], "input") || strings.HasPrefix(own[0], "output") {
 				continue
 			}
-			if w := r.out.Weights[weight.Name]; w == nil || !w.Made() && w.Scale == 0 && w.Refused == nil {
+			if w := r.out.Weights[weight.Name]; w == nil || !w.IsComputed() && w.Scale == 0 && w.Refused == nil {
 				r.out.Weights[weight.Name] = &Weight{Tensor: weight, Form: Form{Refused: foreign("tensor %s is %v with the scale %s, which this build does not read", plaintext.Quote(weight.Name), weight.DType, plaintext.Quote(t.Name))}}
 			}
 		}

@@ -27,24 +27,24 @@ type Form struct {
 	// InputScale divides the layer's input before a kernel rounds it to the weight's format. It is 0
 	// if the file has none, and may be InvalidInputScale.
 	InputScale float32
-	// Copies is set if the reader also offers the tensor in other dtypes. See [As].
+	// Copies is set if the reader also offers the tensor in other dtypes. See [CopyName].
 	Copies bool
 	// Refused is a *Refusal if the tensor cannot be read as a weight.
 	Refused error
 }
 
-// As returns the name of a tensor's converted copy, which includes its scale. Copies allow one weight to be
+// CopyName returns the name of a tensor's converted copy, which includes its scale. Copies allow one weight to be
 // assembled from tensors with different dtypes or scales. Every tensor has a copy in F32. An F8_E4M3 tensor whose
 // rows are whole blocks also has one in F8_E4M3_B64.
-func As(d tensor.DType, name string) string { return d.String() + ":" + name }
+func CopyName(d tensor.DType, name string) string { return d.String() + ":" + name }
 
-// Plain returns the name of the tensor behind a copy. It returns other names unchanged.
-func Plain(name string) string { return name[strings.IndexByte(name, ':')+1:] }
+// OriginalName returns the name of the tensor behind a copy. It returns other names unchanged.
+func OriginalName(name string) string { return name[strings.IndexByte(name, ':')+1:] }
 
 // Refusal is the error for a weight that cannot be read.
 type Refusal struct {
-	Sound   bool // the file is valid, but this build does not read its format
-	Message string
+	Unsupported bool // the file is valid, but this build does not read its format
+	Message     string
 }
 
 func (r *Refusal) Error() string { return r.Message }

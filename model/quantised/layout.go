@@ -28,8 +28,8 @@ type Weight struct {
 	made *joint // computes its bytes; nil if they are the file's own
 }
 
-// Made reports whether the weight's bytes are computed instead of read directly from the file.
-func (w *Weight) Made() bool { return w.made != nil }
+// IsComputed reports whether the weight's bytes are computed instead of read directly from the file.
+func (w *Weight) IsComputed() bool { return w.made != nil }
 
 // The suffixes of the auxiliary tensors of LAYER.weight.
 const (

@@ -62,7 +62,7 @@ func (r *reader) readProduct(w *Weight, l *layer, d description) error {
 	}
 	v, refused, err := r.one(s)
 	switch {
-	case refused != nil && refused.Sound: // The kernels take one scale per layer.
+	case refused != nil && refused.Unsupported: // The kernels take one scale per layer.
 		w.Product = FullPrecision
 	case refused != nil || v <= 0:
 		w.InputScale = InvalidInputScale

@@ -57,7 +57,7 @@ func (j *joint) rows(dst []byte, first int64, read Reader) error {
 	return nil
 }
 
-// ReadAt fills dst with bytes of a made weight (Made) from an offset on.
+// ReadAt fills dst with bytes of a made weight (IsComputed) from an offset on.
 func (w *Weight) ReadAt(dst []byte, offset int64, read Reader) error {
 	j := w.made
 	for len(dst) > 0 {
@@ -152,7 +152,7 @@ func (m *byRow) factors(n int64, in [][]byte) ([]float32, error) {
 func (m *byRow) join(dst, codes []byte, scale float32) {
 	if m.to == tensor.F32 {
 		v := make([]float32, m.k)
-		tensor.ExpandInt8(v, codes, scale, m.group)
+		tensor.DequantiseInt8(v, codes, scale, m.group)
 		tensor.PutF32(dst, v)
 		return
 	}

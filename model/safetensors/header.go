@@ -75,7 +75,7 @@ func readHeader(src Source) (*header, error) {
 // notOurs returns the error for a file whose first bytes are not a header length. It names the file's real type if
 // they identify it.
 func notOurs(src Source, r Reason, format string, args ...any) error {
-	return &FormatError{Reason: r, Detail: fmt.Sprintf(format, args...), Mistaken: source.Mistake(src)}
+	return &FormatError{Reason: r, Detail: fmt.Sprintf(format, args...), WrongFormat: source.DetectWrongFormat(src)}
 }
 
 func parseHeader(raw []byte) (*header, error) {

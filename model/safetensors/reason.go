@@ -56,9 +56,9 @@ type FormatError struct {
 	Reason Reason
 	Tensor string // the faulty entry; empty if the fault concerns the whole file
 	Detail string // numbers and names; may be empty
-	// Mistaken describes the file's real type, if its first bytes identify it.
-	Mistaken error
-	newer    bool // the file may be valid in a later version of the format
+	// WrongFormat describes the file's real type, if its first bytes identify it.
+	WrongFormat error
+	newer       bool // the file may be valid in a later version of the format
 }
 
 // Is matches source.ErrUnsupported for a file that may be valid in a later version of the format.
@@ -70,11 +70,11 @@ func named(dtype string) bool {
 	return len(dtype) > 1 && len(dtype) <= longest && strings.Trim(dtype, "ABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_") == "" && dtype[0] >= 'A'
 }
 
-func (e *FormatError) Unwrap() error { return e.Mistaken }
+func (e *FormatError) Unwrap() error { return e.WrongFormat }
 
 func (e *FormatError) Error() string {
-	if e.Mistaken != nil {
-		return "not a valid safetensors file: " + e.Mistaken.Error()
+	if e.WrongFormat != nil {
+		return "not a valid safetensors file: " + e.WrongFormat.Error()
 	}
 	s := string(e.Reason)
 	if e.Tensor != "" {

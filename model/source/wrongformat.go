@@ -17,25 +17,25 @@ import (
 // ErrUnsupported matches the error for a valid file in a format that this build does not read.
 var ErrUnsupported = errors.New("a form that this build does not read")
 
-// MistakenError reports a file that has a model's name but other content, and how to fix that.
-type MistakenError struct {
+// WrongFormatError reports a file that has a model's name but other content, and how to fix that.
+type WrongFormatError struct {
 	What  string // "a Git LFS pointer, not the file that it stands for"
-	Mend  string // "run `git lfs pull` in its folder"
+	Fix   string // "run `git lfs pull` in its folder"
 	sound bool
 }
 
-func (e *MistakenError) Error() string { return "this is " + e.What + ": " + e.Mend }
+func (e *WrongFormatError) Error() string { return "this is " + e.What + ": " + e.Fix }
 
 // Is matches ErrUnsupported for a valid file in another format.
-func (e *MistakenError) Is(target error) bool { return target == ErrUnsupported && e.sound }
+func (e *WrongFormatError) Is(target error) bool { return target == ErrUnsupported && e.sound }
 
 // beginning is the number of bytes from which a file's type is detected.
 const beginning = 512
 
-// Mistake returns a *MistakenError if the first bytes of src identify content that is often found under a model's
+// DetectWrongFormat returns a *WrongFormatError if the first bytes of src identify content that is often found under a model's
 // name, such as a Git LFS pointer. Otherwise it returns nil. Readers call it for files that are not in their
 // format.
-func Mistake(src Source) error {
+func DetectWrongFormat(src Source) error {
 	begin := make([]byte, min(src.Size(), beginning))
 	if n, _ := src.ReadAt(begin, 0); n < len(begin) || n == 0 {
 		return nil // the caller's own error describes the fault
@@ -43,12 +43,12 @@ func Mistake(src Source) error {
 	for _, k := range kinds() {
 		for _, magic := range k.begins {
 			if bytes.HasPrefix(begin, []byte(magic)) && bytes.Contains(begin, []byte(k.has)) {
-				return &MistakenError{k.what, k.fix, k.sound}
+				return &WrongFormatError{k.what, k.fix, k.sound}
 			}
 		}
 	}
 	if len(bytes.Trim(begin, "\x00")) == 0 && len(begin) == beginning {
-		return &MistakenError{"a file that begins with zeros, like an unfinished download", "let it finish, or download it again", false}
+		return &WrongFormatError{"a file that begins with zeros, like an unfinished download", "let it finish, or download it again", false}
 	}
 	return mistakenText(begin)
 }
@@ -94,9 +94,9 @@ func mistakenText(begin []byte) error {
 	text = strings.Join(strings.Fields(text), " ")
 	const refused = "the download was probably refused or needed a login; accept the model's licence, sign in and download it again"
 	if low := strings.ToLower(text); strings.HasPrefix(low, "<!doctype") || strings.HasPrefix(low, "<html") || strings.HasPrefix(low, "<?xml") || strings.HasPrefix(low, "<head") {
-		return &MistakenError{"a web page", refused, false}
+		return &WrongFormatError{"a web page", refused, false}
 	}
 	const shown = 60
 	text = plaintext.Truncate(text, shown, "…")
-	return &MistakenError{fmt.Sprintf("text that begins with %q", text), refused, false}
+	return &WrongFormatError{fmt.Sprintf("text that begins with %q", text), refused, false}
 }

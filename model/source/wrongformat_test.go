@@ -33,7 +33,7 @@ func TestMistake(t *testing.T) {
 		{"binary", "\x01\x02\x03\x04\x05\x06\x07\xff\xfe", "", false},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			err := source.Mistake(bytes.NewReader([]byte(c.begins)))
+			err := source.DetectWrongFormat(bytes.NewReader([]byte(c.begins)))
 			if c.want == "" {
 				if err != nil {
 					t.Errorf("%v, wanted nothing", err)

@@ -16,11 +16,11 @@ import (
 // MaxRotation is the size of the largest Hadamard matrix whose sums of int8 codes are exact in float32.
 const MaxRotation = 1 << 16
 
-// ExpandInt8 dequantises the codes of a row that was rotated in groups of group elements. group is a power of 4 up
+// DequantiseInt8 dequantises the codes of a row that was rotated in groups of group elements. group is a power of 4 up
 // to MaxRotation, or 1 for no rotation. It must divide len(dst), which must equal len(codes).
 //
 // Sums of codes are exact and √group is a power of two, so only the product with scale rounds.
-func ExpandInt8(dst []float32, codes []byte, scale float32, group int) {
+func DequantiseInt8(dst []float32, codes []byte, scale float32, group int) {
 	for i, b := range codes {
 		dst[i] = float32(int8(b))
 	}
@@ -42,7 +42,7 @@ func ExpandInt8(dst []float32, codes []byte, scale float32, group int) {
 
 // expandI8 reads a scale in f32, and len(dst) int8 codes that were rotated in groups of group.
 func expandI8(dst []float32, src []byte, group int) {
-	ExpandInt8(dst, src[4:4+len(dst)], math.Float32frombits(binary.LittleEndian.Uint32(src)), group)
+	DequantiseInt8(dst, src[4:4+len(dst)], math.Float32frombits(binary.LittleEndian.Uint32(src)), group)
 }
 
 // Int8 reports whether a weight stored as d can be multiplied as int8 codes. group is the size of the Hadamard

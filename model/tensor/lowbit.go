@@ -93,5 +93,5 @@ func expandNarrow(dst []float32, src []byte, d DType) {
 	var buf [256]byte
 	codes := buf[:len(dst)]
 	int8Codes(codes, src[4:], d)
-	ExpandInt8(dst, codes, math.Float32frombits(binary.LittleEndian.Uint32(src)), len(dst))
+	DequantiseInt8(dst, codes, math.Float32frombits(binary.LittleEndian.Uint32(src)), len(dst))
 }

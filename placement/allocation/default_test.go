@@ -47,7 +47,7 @@ func TestDefault(t *testing.T) {
 			if _, err := Parse(wrong.Nearest, Default); err != nil {
 				t.Errorf("%s: the nearest string %q: %v", d.Input, wrong.Nearest, err)
 			}
-			return fmt.Sprintf("%s\n%s\n", wrong, wrong.Picture())
+			return fmt.Sprintf("%s\n%s\n", wrong, wrong.Excerpt())
 		case errors.As(err, &short):
 			if short.Nearest != "" {
 				checkFits(t, short.Nearest, Default, devices, blocks)

@@ -85,8 +85,8 @@ func (e *SyntaxError) Error() string {
 	return fmt.Sprintf("allocation string, column %d: %s; want %s; nearest valid string: %s", e.Column, e.Found, e.Expected, shown(e.Nearest))
 }
 
-// Picture returns two lines: the text around the error, and a caret under the error's first character.
-func (e *SyntaxError) Picture() string {
+// Excerpt returns two lines: the text around the error, and a caret under the error's first character.
+func (e *SyntaxError) Excerpt() string {
 	const before, after = 60, 40
 	line := []rune(e.Text)
 	at := min(e.Column-1, len(line))

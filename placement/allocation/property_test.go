@@ -102,8 +102,8 @@ func checkFault(t interface{ Errorf(string, ...any) }, wrong *SyntaxError, mode 
 	if wrong.Column < 1 || wrong.Column > utf8.RuneCountInString(wrong.Text)+1 || wrong.Found == "" || wrong.Expected == "" {
 		t.Errorf("%q: %+v", wrong.Text, wrong)
 	}
-	if lines := strings.Split(wrong.Picture(), "\n"); len(lines) != 2 || !strings.HasSuffix(lines[1], "^") {
-		t.Errorf("%q: %q", wrong.Text, wrong.Picture())
+	if lines := strings.Split(wrong.Excerpt(), "\n"); len(lines) != 2 || !strings.HasSuffix(lines[1], "^") {
+		t.Errorf("%q: %q", wrong.Text, wrong.Excerpt())
 	}
 }
 
@@ -261,7 +261,7 @@ func TestBounds(t *testing.T) {
 			switch {
 			case errors.As(err, &wrong):
 				checkFault(t, wrong, mode)
-				if len(wrong.Error()) > 2000 || len(wrong.Picture()) > 1000 {
+				if len(wrong.Error()) > 2000 || len(wrong.Excerpt()) > 1000 {
 					t.Errorf("%s: an error of %d bytes", mode, len(wrong.Error()))
 				}
 			case mode == Default:

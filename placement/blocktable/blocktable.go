@@ -46,8 +46,8 @@ type Workload struct {
 	Batch         int // requests per forward; 0 means 1
 	References    []Size
 	Mask          bool // an attention mask is passed from block to block
-	// More has the family's own request parameters, such as controls. A missing one takes the model's default.
-	More map[string]int64
+	// Extra has the family's own request parameters, such as controls. A missing one takes the model's default.
+	Extra map[string]int64
 
 	Compute placement.DType // bf16, f16 or f32; empty means bf16
 	Stored  placement.DType // dtype of the weights in the file; empty means Compute
@@ -119,7 +119,7 @@ func all() (out []Known) {
 		}
 		out = append(out, Known{
 			Name: p.Name, Title: p.Title, Source: p.Source, Branches: p.Branches, model: p.Params,
-			Default: Workload{Width: int(w["width"]), Height: int(w["height"]), Frames: int(w["frames"]), Text: int(w["text_tokens"]), More: more},
+			Default: Workload{Width: int(w["width"]), Height: int(w["height"]), Frames: int(w["frames"]), Text: int(w["text_tokens"]), Extra: more},
 		})
 	}
 	return out

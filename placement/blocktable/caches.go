@@ -48,11 +48,11 @@ func subtractInvariantWork(m *placement.Model, p *graph.Program) error {
 	if err != nil {
 		return err
 	}
-	invariant, err := p.Steady(true, 0)
+	invariant, err := p.StepInvariants(true, 0)
 	if err != nil {
 		return err
 	}
-	for i, parted := range invariant.Parts(launches, true).Of(func(int) bool { return true }) {
+	for i, parted := range invariant.AnalyseLaunches(launches, true).Split(func(int) bool { return true }) {
 		switch l := launches[i]; {
 		case parted == nil:
 		case l.Segment == p.Head:

@@ -14,7 +14,7 @@ func TestCausalTableCountsCachedWork(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	short, err := known.Model(Workload{Text: 8, More: map[string]int64{"caches": 2}})
+	short, err := known.Model(Workload{Text: 8, Extra: map[string]int64{"caches": 2}})
 	if err != nil {
 		t.Fatal(err)
 	}

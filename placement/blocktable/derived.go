@@ -32,7 +32,7 @@ func (w Workload) words() map[string]int64 {
 	if w.Mask {
 		words["attention_mask"] = 1
 	}
-	maps.Copy(words, w.More)
+	maps.Copy(words, w.Extra)
 	return words
 }
 
@@ -69,19 +69,19 @@ func (k Known) derived(g *graph.Model, w Workload, s shape) (placement.Model, *g
 		Head: d.cost(one.Head, two.Head, false), Tail: d.cost(one.Tail, two.Tail, false),
 		Vec: d.times(bytesOf(one.Travel)), Input: d.times(step.Bytes), Output: d.times(graph.OutputLayout(one).Bytes),
 	}
-	var lean shares.Lean
+	var lean shares.MinorStreams
 	if cut, err := shares.New(one, 1); err == nil {
-		if lean, err = cut.Lean(one); err != nil {
+		if lean, err = cut.MinorStreams(one); err != nil {
 			return placement.Model{}, nil, err
 		}
 	}
-	if m.Lesser = lean.Part; s.batch == 1 {
+	if m.MinorTokenFraction = lean.Part; s.batch == 1 {
 		m.Shards = ShardCostOf(one)
 	}
 	for i, r := range one.Runs {
 		run := placement.Run{Name: r.Name, Count: r.Count, Boundary: d.times(bytesOf(r.State)), Block: d.cost(r.Block, two.Runs[i].Block, true)}
-		run.Block.Collective = placement.Bytes(Reduces(r)) * run.Boundary
-		query, keyValue := r.Attended()
+		run.Block.Collective = placement.Bytes(AllReduceCount(r)) * run.Boundary
+		query, keyValue := r.AttentionBytes()
 		run.Block.Query, run.Block.KeyValue = d.times(query), d.times(keyValue)
 		if lean.Needed != nil {
 			less := *r.Block
@@ -91,7 +91,7 @@ func (k Known) derived(g *graph.Model, w Workload, s shape) (placement.Model, *g
 					w.Shape = tensor.Shape{0}
 				}
 			}
-			run.Block.Spare = run.Block.Weights - d.cost(&less, &less, true).Weights
+			run.Block.MinorWeights = run.Block.Weights - d.cost(&less, &less, true).Weights
 		}
 		m.Runs = append(m.Runs, run)
 	}
@@ -99,10 +99,10 @@ func (k Known) derived(g *graph.Model, w Workload, s shape) (placement.Model, *g
 	return m, one, err
 }
 
-// Reduces returns the number of all-reduces over all tokens that a tensor-parallel group needs in a block. There
+// AllReduceCount returns the number of all-reduces over all tokens that a tensor-parallel group needs in a block. There
 // is one for each matrix product that is added to a stream, whole or in parts. Parallel streams share an
 // all-reduce.
-func Reduces(r graph.ProgramRun) int64 {
+func AllReduceCount(r graph.ProgramRun) int64 {
 	products, sums := map[graph.ValueID]graph.ValueID{}, map[graph.ValueID]bool{}
 	for _, st := range r.Block.Steps {
 		switch added := st.In[len(st.In)-1]; st.Op {
@@ -179,7 +179,7 @@ func (d *derivation) cost(one, two *graph.Segment, block bool) placement.Cost {
 		Scratch:     placement.Bytes(d.along(int64(one.Arena), int64(two.Arena))) + regions + placement.Bytes(bytesOf(d.one.Constants)),
 	}
 	if file, _ := stored(d.workload.Stored, params, small, modulation); block && file < packed {
-		c.Weights, c.Staging, c.Expansion = file, packed, packed
+		c.Weights, c.Staging, c.DequantiseBytes = file, packed, packed
 	}
 	return c
 }

@@ -35,10 +35,10 @@ func (k Known) with(w Workload) Workload {
 	def(&w.Frames, max(k.Default.Frames, 1))
 	def(&w.Text, k.Default.Text)
 	def(&w.Batch, 1)
-	own := maps.Clone(k.Default.More)
+	own := maps.Clone(k.Default.Extra)
 	if own != nil {
-		maps.Copy(own, w.More)
-		w.More = own
+		maps.Copy(own, w.Extra)
+		w.Extra = own
 	}
 	if w.Compute == "" {
 		w.Compute = "bf16"
@@ -65,7 +65,7 @@ func (k Known) shape(w Workload) (shape, error) {
 	switch {
 	case each <= 1 && w.Frames != 1:
 		return shape{}, bad("frames", "%d: it makes pictures; leave frames out", w.Frames)
-	case k.Default.More[graph.CachesDim] > 0: // the frames are those of one chunk
+	case k.Default.Extra[graph.CachesDim] > 0: // the frames are those of one chunk
 	case each > 1 && (w.Frames-1)%each != 0:
 		near := (w.Frames-1)/each*each + 1
 		return shape{}, bad("frames", "%d: must be 1 more than a multiple of %d, such as %d", w.Frames, each, near)
@@ -82,14 +82,14 @@ func (k Known) references(w Workload) error {
 	bad := func(field, format string, args ...any) error {
 		return &WorkloadError{k.Name, field, fmt.Sprintf(format, args...)}
 	}
-	most := k.model.Traits().References.Most
+	maximum := k.model.Traits().References.Max
 	switch n := len(w.References); {
 	case w.Mask && !takes(k.model, "attention_mask"):
 		return bad("mask", "it takes no attention mask; leave mask out")
-	case n > 0 && most == 0:
+	case n > 0 && maximum == 0:
 		return bad("ref", "no reference latents are counted for it; leave ref out")
-	case n > most:
-		return bad("ref", "%d reference latents: at most %d", n, most)
+	case n > maximum:
+		return bad("ref", "%d reference latents: at most %d", n, maximum)
 	}
 	for _, r := range w.References {
 		if min(r.Width, r.Height) < pixelsPerToken || max(r.Width, r.Height) > maxSide {

@@ -34,7 +34,7 @@ func interpolateShards(p *graph.Program) (placement.ShardCost, error) {
 	if err != nil {
 		return placement.ShardCost{}, err
 	}
-	stage := footprint.Stage{Program: p, Head: true, Tail: true, Blocks: p.Model.Blocks(), Own: true, Sharded: true}
+	stage := footprint.Stage{Program: p, Head: true, Tail: true, Blocks: p.Model.Blocks(), HasDedicatedMemory: true, Sharded: true}
 	launches := []footprint.Launch{{Segment: p.Head, Scratch: shards.Scratch(0)}, {Segment: p.Tail}}
 	for i := range p.Runs {
 		launches = append(launches, footprint.Launch{Segment: p.Runs[i].Block})

@@ -80,18 +80,18 @@ type Peak struct {
 
 // Entry is a device with its published specifications.
 type Entry struct {
-	Name    string               `json:"name"`
-	Aliases []string             `json:"aliases,omitempty"`
-	Title   string               `json:"title"` // the vendor's name for it
-	Kind    placement.DeviceKind `json:"kind"`
-	Tier    Tier                 `json:"tier"`
-	Memory  placement.Bytes      `json:"memory_bytes"` // 0 for a CPU, which uses the host's memory
-	Memrate float64              `json:"memory_bytes_per_second"`
-	Peaks   []Peak               `json:"peaks"`
-	PCIe    Slot                 `json:"pcie"`
-	Fabric  float64              `json:"fabric_bytes_per_second,omitempty"` // from one device to another, in one direction; 0 if it has no fabric
-	Source  string               `json:"source"`
-	Note    string               `json:"note,omitempty"`
+	Name            string               `json:"name"`
+	Aliases         []string             `json:"aliases,omitempty"`
+	Title           string               `json:"title"` // the vendor's name for it
+	Kind            placement.DeviceKind `json:"kind"`
+	Tier            Tier                 `json:"tier"`
+	Memory          placement.Bytes      `json:"memory_bytes"` // 0 for a CPU, which uses the host's memory
+	MemoryBandwidth float64              `json:"memory_bytes_per_second"`
+	Peaks           []Peak               `json:"peaks"`
+	PCIe            Slot                 `json:"pcie"`
+	Fabric          float64              `json:"fabric_bytes_per_second,omitempty"` // from one device to another, in one direction; 0 if it has no fabric
+	Source          string               `json:"source"`
+	Note            string               `json:"note,omitempty"`
 	// Architecture, such as "ampere", decides which kernels a GPU has. If it is empty, there are no fused kernels.
 	Architecture string `json:"architecture,omitempty"`
 }
@@ -193,12 +193,12 @@ func (e Entry) DeviceWith(id string, attention Attention) placement.Device {
 		Source: placement.SourcePublished, Spread: Spread,
 	}
 	if e.Kind == placement.KindCPU {
-		d.Memory = e.Memrate * CPUMemory
-		d.Expansion = d.Memory / expansionTraffic
+		d.Memory = e.MemoryBandwidth * CPUMemory
+		d.DequantiseRate = d.Memory / expansionTraffic
 	} else {
-		d.Memory = e.Memrate * GPUMemory / unfusedTraffic
-		d.Dequantise = DequantiseRates(e.Memrate * GPUMemory)
-		d.Expansion = d.Dequantise.FP8
+		d.Memory = e.MemoryBandwidth * GPUMemory / unfusedTraffic
+		d.Dequantise = DequantiseRates(e.MemoryBandwidth * GPUMemory)
+		d.DequantiseRate = d.Dequantise.FP8
 		e.setKernelRates(&d)
 		d.HostToDevice = e.PCIe.BytesPerSecond() * PCIe
 		d.Peer = e.PCIe.BytesPerSecond() * PeerPCIe

@@ -38,7 +38,7 @@ func TestEntries(t *testing.T) {
 		if err := n.Validate(); err != nil {
 			t.Errorf("%s: %v", e.Name, err)
 		}
-		if d.Source != placement.SourcePublished || d.Spread != catalogue.Spread || d.Expansion <= 0 || len(d.Rates) != 3 {
+		if d.Source != placement.SourcePublished || d.Spread != catalogue.Spread || d.DequantiseRate <= 0 || len(d.Rates) != 3 {
 			t.Errorf("%s: %+v", e.Name, d)
 		}
 		gpu := e.Kind == placement.KindGPU

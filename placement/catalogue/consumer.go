@@ -54,7 +54,7 @@ func (a architecture) entry(g consumerGPU) Entry {
 	teraCycles := float64(g.cores) * float64(g.boostMHz) * 1e6 / tera
 	e := Entry{
 		Name: name, Title: a.brand + " " + g.model, Kind: placement.KindGPU, Tier: a.tier, Architecture: a.name,
-		Memory: placement.Bytes(g.memoryGiB) * gib, Memrate: g.gbPerSec * giga, PCIe: g.pcie,
+		Memory: placement.Bytes(g.memoryGiB) * gib, MemoryBandwidth: g.gbPerSec * giga, PCIe: g.pcie,
 		Peaks:  peaks(a.bf16*teraCycles, a.f16*teraCycles, a.f32*teraCycles),
 		Source: fmt.Sprintf("TechPowerUp GPU database: %d cores, %d MHz", g.cores, g.boostMHz), Note: a.note,
 	}

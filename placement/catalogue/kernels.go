@@ -127,7 +127,7 @@ func (e Entry) peak(t placement.DType) float64 {
 
 // withTraffic returns a rate in FLOP/s after adding memory traffic: so many bytes for every flops operations.
 func (e Entry) withTraffic(rate, bytes, flops float64) float64 {
-	return 1 / (1/rate + bytes/flops/(e.Memrate*GPUMemory))
+	return 1 / (1/rate + bytes/flops/(e.MemoryBandwidth*GPUMemory))
 }
 
 // rate returns the planning rates of the reference arithmetic in one dtype.
@@ -169,7 +169,7 @@ func (e Entry) setKernelRates(d *placement.Device) {
 	if e.Tier == Desktop {
 		attention = 2 * e.peak("f16") * g.products[kernels.Int8] * fullRateAttention
 	}
-	bandwidth := e.Memrate * GPUMemory
+	bandwidth := e.MemoryBandwidth * GPUMemory
 	others := map[kernels.Role]float64{
 		kernels.Attention: attention, kernels.Norm: bandwidth * fusedNormOperations, kernels.Dequantise: bandwidth * 2 / fusedDequantiseBytes,
 	}

@@ -33,7 +33,7 @@ func Markdown() string {
 			note = "; " + e.Note
 		}
 		name := "`" + strings.Join(append([]string{e.Name}, e.Aliases...), "`, `") + "`"
-		fmt.Fprintf(&b, "| %s | %s | %s | %s | %g |", name, e.Title, e.Tier, memory, e.Memrate/giga)
+		fmt.Fprintf(&b, "| %s | %s | %s | %s | %g |", name, e.Title, e.Tier, memory, e.MemoryBandwidth/giga)
 		for _, p := range e.Peaks {
 			fmt.Fprintf(&b, " %.4g |", p.FLOPs/tera)
 		}

@@ -185,7 +185,7 @@ func (b *builder) nodes(m *mapping) {
 
 func (b *builder) node(m *mapping) placement.Node {
 	n := placement.Node{
-		HasModel: m.flag("has_model", true), Member: m.flag("member", true), Cards: m.flag("member", true), Lend: m.bytes("lend", 0), HostBus: m.number("host_bus", 0),
+		HasModel: m.flag("has_model", true), Member: m.flag("member", true), AllowsPerDevice: m.flag("member", true), Lend: m.bytes("lend", 0), HostBus: m.number("host_bus", 0),
 		Disk: m.number("disk", 0), PeerLatency: m.number("peer_latency", defaultPeerLatency),
 	}
 	n.Load = m.number("load", n.Disk)
@@ -316,24 +316,24 @@ func (b *builder) device(m *mapping, host memory) (placement.Device, bool) {
 	d.HostToDevice = m.number("host_to_device", d.HostToDevice)
 	d.PageableToDevice = m.number("pageable_to_device", 0)
 	d.Peer = m.number("peer", d.Peer)
-	d.Overlap, d.InRAM = m.flag("overlap", false), m.flag("in_ram", false)
+	d.Overlap, d.UnifiedMemory = m.flag("overlap", false), m.flag("in_ram", false)
 	d.Model, d.Class = m.text("model", d.Model), m.text("class", "")
 	d.Source = placement.Source(m.text("source", string(d.Source)))
 	d.Spread = m.number("spread", d.Spread)
-	return d, b.room(&d, m, host)
+	return d, b.setMemory(&d, m, host)
 }
 
 // setDequantiseRates sets a device's rates of unfused dequantisation. The most specific key wins.
 func setDequantiseRates(d *placement.Device, m *mapping) {
 	switch {
 	case m.has["expansion"] != nil:
-		d.Expansion, d.Dequantise = m.number("expansion", 0), kernels.FormatRates{}
+		d.DequantiseRate, d.Dequantise = m.number("expansion", 0), kernels.FormatRates{}
 	case m.has["memory_bandwidth"] == nil:
 	case d.Kind == placement.KindCPU:
-		d.Expansion, d.Dequantise = d.Memory/1.5, kernels.FormatRates{}
+		d.DequantiseRate, d.Dequantise = d.Memory/1.5, kernels.FormatRates{}
 	default:
 		d.Dequantise = catalogue.DequantiseRates(d.Memory)
-		d.Expansion = d.Dequantise.FP8
+		d.DequantiseRate = d.Dequantise.FP8
 	}
 	if v := m.has["expansion_by_format"]; v != nil {
 		d.Dequantise = kernels.NewFormatRates(func(kind kernels.FormatKind) float64 {
@@ -358,8 +358,8 @@ func setKernelRates(d *placement.Device, m *mapping) {
 	}
 }
 
-// room sets a device's memory.
-func (b *builder) room(d *placement.Device, m *mapping, host memory) bool {
+// setMemory sets a device's memory.
+func (b *builder) setMemory(d *placement.Device, m *mapping, host memory) bool {
 	all := m.bytes("memory", d.Allocatable)
 	d.Allocatable = m.bytes("free", all)
 	if d.Allocatable > all && m.has["memory"] != nil {

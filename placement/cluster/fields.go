@@ -34,17 +34,17 @@ const (
 
 // field describes a key of a file, for the reader, the schema and the reference page.
 type field struct {
-	key      string
-	kind     kind
-	about    string
-	fallback string // description of the default; empty if it needs none
-	required bool
-	words    []string // the allowed words, or the names that stand for a rate
-	of       *table
-	low      float64 // range of a number
-	high     float64
-	whole    bool
-	most     int // maximum length of a list
+	key       string
+	kind      kind
+	about     string
+	fallback  string // description of the default; empty if it needs none
+	required  bool
+	words     []string // the allowed words, or the names that stand for a rate
+	of        *table
+	low       float64 // range of a number
+	high      float64
+	whole     bool
+	maxLength int // maximum length of a list
 }
 
 // word returns the element of f.words that equals text, ignoring case, or "".
@@ -132,11 +132,11 @@ func sources() []string {
 
 func fileTable() *table {
 	return &table{name: "cluster file", about: "The top-level keys.", fields: []field{
-		{key: "nodes", kind: objects, of: nodeTable(), most: maxNodes, required: true, about: "the machines"},
+		{key: "nodes", kind: objects, of: nodeTable(), maxLength: maxNodes, required: true, about: "the machines"},
 		{key: "version", kind: number, low: 1, high: 1, whole: true, about: "version of the file format", fallback: "1"},
 		{key: "comfyui", kind: text, fallback: "none; the verdict assumes the first node", about: "name of the node on which ComfyUI and the coordinator run; inputs and results of that node do not cross the network"},
-		{key: "links", kind: objects, of: linkTable(), most: maxLinks, about: "measured links, which replace the estimates from the nodes' network cards"},
-		{key: "groups", kind: objects, of: groupTable(), most: maxGroups, about: "racks and islands"},
+		{key: "links", kind: objects, of: linkTable(), maxLength: maxLinks, about: "measured links, which replace the estimates from the nodes' network cards"},
+		{key: "groups", kind: objects, of: groupTable(), maxLength: maxGroups, about: "racks and islands"},
 	}}
 }
 
@@ -158,7 +158,7 @@ func nodeTable() *table {
 		{key: "member", kind: flag, fallback: "true", about: "whether its devices may take part in sequence parallelism"},
 		{key: "has_model", kind: flag, fallback: "true", about: "whether the node has the checkpoint"},
 		{key: "rejected", kind: object, of: rejectedTable(), about: "why the node must not be used"},
-		{key: "devices", kind: objects, of: deviceTable(), most: maxOnNode, required: true, about: "GPUs and CPUs, at least one unless the node is rejected"},
+		{key: "devices", kind: objects, of: deviceTable(), maxLength: maxOnNode, required: true, about: "GPUs and CPUs, at least one unless the node is rejected"},
 	}}
 }
 
@@ -250,7 +250,7 @@ func groupTable() *table {
 	return &table{name: "group", about: "A rack is a set of nodes that share an uplink. An island is a set of nodes whose fabric is fast enough for tensor parallelism; running agents declare it with the label island. A node is in at most one group of each kind.", fields: []field{
 		{key: "name", kind: text, required: true, about: "the name in plans"},
 		{key: "kind", kind: word, words: kinds, required: true, about: "kind of group"},
-		{key: "nodes", kind: names, most: maxNodes, required: true, about: "names, ids or ranges like `lab-{01..16}`"},
+		{key: "nodes", kind: names, maxLength: maxNodes, required: true, about: "names, ids or ranges like `lab-{01..16}`"},
 		{key: "rate", kind: positive, required: true, about: "rate of one transfer that leaves the rack, or of one device on the island's fabric"},
 		{key: "latency", kind: seconds, fallback: "0 for a rack, 5us for an island", about: "extra latency of leaving the rack, or the latency of the island's fabric"},
 	}}

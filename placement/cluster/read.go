@@ -56,11 +56,11 @@ type curve struct {
 
 // reader collects all problems of a file instead of stopping at the first.
 type reader struct {
-	file     string
-	problems []Problem
-	more     int // problems that were not kept
-	visits   int
-	figures  map[kind]quantity
+	file       string
+	problems   []Problem
+	more       int // problems that were not kept
+	visits     int
+	quantities map[kind]quantity
 }
 
 func (r *reader) bad(at spot, format string, args ...any) {
@@ -82,10 +82,10 @@ func (r *reader) near(word string, candidates []string) string {
 
 // quantity returns the units and limits of a field.
 func (r *reader) quantity(f *field) quantity {
-	if r.figures == nil {
-		r.figures = map[kind]quantity{size: sizes(), rate: rates(), positive: rates(), compute: flops(), seconds: times()}
+	if r.quantities == nil {
+		r.quantities = map[kind]quantity{size: sizes(), rate: rates(), positive: rates(), compute: flops(), seconds: times()}
 	}
-	return r.figures[f.kind]
+	return r.quantities[f.kind]
 }
 
 // failed returns an error with all problems in file order and without duplicates, or nil.
@@ -464,9 +464,9 @@ func (r *reader) elements(n *yaml.Node, at spot, f *field) []*yaml.Node {
 		r.bad(at, "%s is %s; it must be a list", f.key, is(n))
 		return nil
 	}
-	if f.most > 0 && len(n.Content) > f.most {
-		r.bad(at, "%s has %d entries; at most %d", f.key, len(n.Content), f.most)
-		return n.Content[:f.most]
+	if f.maxLength > 0 && len(n.Content) > f.maxLength {
+		r.bad(at, "%s has %d entries; at most %d", f.key, len(n.Content), f.maxLength)
+		return n.Content[:f.maxLength]
 	}
 	return n.Content
 }

@@ -83,8 +83,8 @@ func textSchema() schema {
 func (f *field) schema(defs schema) schema {
 	list := func(items schema) schema {
 		s := schema{"type": "array", "items": items}
-		if f.most > 0 {
-			s["maxItems"] = f.most
+		if f.maxLength > 0 {
+			s["maxItems"] = f.maxLength
 		}
 		return s
 	}

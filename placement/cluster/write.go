@@ -218,7 +218,7 @@ func deviceEntry(d placement.Device, count int) *entry {
 	e.put("memory", formatSize(d.Allocatable))
 	e.put("reserve", formatSize(d.Reserve))
 	e.put("memory_bandwidth", formatRate(d.Memory))
-	e.put("expansion", formatRate(d.Expansion))
+	e.put("expansion", formatRate(d.DequantiseRate))
 	e.rates("expansion_by_format", formatTable(), d.Dequantise.ByName())
 	e.rates("kernels", kernelTable(), d.KernelRates)
 	if d.ComputeInt8 > 0 {
@@ -227,7 +227,7 @@ func deviceEntry(d placement.Device, count int) *entry {
 	if d.Overlap {
 		e.put("overlap", "true")
 	}
-	if d.InRAM {
+	if d.UnifiedMemory {
 		e.put("in_ram", "true")
 	}
 	if d.PageableToDevice > 0 {

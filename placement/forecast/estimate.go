@@ -99,7 +99,7 @@ func (r rows) squares(slope float64) float64 {
 // Otherwise the result is the least-squares line with a slope of at least 0.
 func estimate(samples []Sample, link known, forwards int, errors scatter) Estimate {
 	if link.gbPerSecond == 0 {
-		e := leastSquares(sum(samples), errors)
+		e := minSquares(sum(samples), errors)
 		if len(samples) == fitted && e.SecondsPerGB > 0 {
 			e.Line = Fit(samples[0], samples[1]) // the same line, without rounding errors
 		}
@@ -121,7 +121,7 @@ func estimate(samples []Sample, link known, forwards int, errors scatter) Estima
 	return m.estimate()
 }
 
-func leastSquares(r rows, errors scatter) Estimate {
+func minSquares(r rows, errors scatter) Estimate {
 	slope := 0.0
 	if r.xx > 0 {
 		slope = max(0, r.xt/r.xx)

@@ -148,15 +148,15 @@ func comment(line string) bool {
 
 // separator returns the character that separates a header's cells, or 0 if line is not a header.
 func separator(line string) (comma rune) {
-	most := 1 // a title may contain the word offload too
+	maximum := 1 // a title may contain the word offload too
 	for _, c := range separators {
 		parts, found := strings.Split(line, string(c)), false
 		for _, p := range parts {
 			_, of := offloadUnit(strings.Trim(p, " \t\""))
 			found = found || of
 		}
-		if found && len(parts) > most {
-			comma, most = c, len(parts)
+		if found && len(parts) > maximum {
+			comma, maximum = c, len(parts)
 		}
 	}
 	return comma

@@ -21,16 +21,16 @@ import (
 
 // The limits of a table. Times and offloads are bounded so that no quotient of two overflows.
 const (
-	maxFileBytes   = 1 << 20
-	maxRows        = 1000
-	maxColumns     = 100
-	maxNameBytes   = 100
-	leastSamples   = 3 // two to fit, one to predict
-	leastOffloadGB = 1e-9
-	mostOffloadGB  = 1e9
-	leastSeconds   = 1e-9
-	mostSeconds    = 1e9
-	maxForwards    = 100
+	maxFileBytes = 1 << 20
+	maxRows      = 1000
+	maxColumns   = 100
+	maxNameBytes = 100
+	minSamples   = 3 // two to fit, one to predict
+	minOffloadGB = 1e-9
+	maxOffloadGB = 1e9
+	minSeconds   = 1e-9
+	maxSeconds   = 1e9
+	maxForwards  = 100
 )
 
 const offloadColumn = "offload_gb"
@@ -270,7 +270,7 @@ func (p *parser) samples() error {
 			}
 		}
 		at := row[p.offload.at]
-		offload, err := p.number(at, p.offload, 0, mostOffloadGB, "an offload in GB")
+		offload, err := p.number(at, p.offload, 0, maxOffloadGB, "an offload in GB")
 		if err != nil {
 			return err
 		}
@@ -282,7 +282,7 @@ func (p *parser) samples() error {
 		switch {
 		case i == 0 && e.offload != 0:
 			return e.at.wrong("the smallest offload is %s GB; want 0, the time with all weights on the compute device", e.at.text)
-		case e.offload-before < leastOffloadGB:
+		case e.offload-before < minOffloadGB:
 			return e.at.wrong("offload %s beside %v: want each offload once", e.at.text, before)
 		}
 		before = e.offload
@@ -303,7 +303,7 @@ func (p *parser) times(row []cell, offload float64) error {
 			}
 			continue
 		}
-		seconds, err := p.number(c, l, leastSeconds, mostSeconds, "seconds per iteration")
+		seconds, err := p.number(c, l, minSeconds, maxSeconds, "seconds per iteration")
 		if err != nil {
 			return err
 		}
@@ -348,15 +348,15 @@ func (p *parser) number(c cell, of column, low, high float64, what string) (floa
 
 // complete checks that there are enough samples to fit and to predict.
 func (p *parser) complete() error {
-	if len(p.rows) < leastSamples {
-		return wrong(p.last, 1, "%d rows; want %d at least: two to fit and one to predict", len(p.rows), leastSamples)
+	if len(p.rows) < minSamples {
+		return wrong(p.last, 1, "%d rows; want %d at least: two to fit and one to predict", len(p.rows), minSamples)
 	}
 	if len(p.rows) > maxRows {
 		return p.rows[maxRows][0].wrong("more than %d rows", maxRows)
 	}
 	for i, c := range p.table.Columns {
-		if len(c.Samples) < leastSamples {
-			return p.links[i].head.wrong("%q has %d values; want %d at least: two to fit and one to predict", c.Name, len(c.Samples), leastSamples)
+		if len(c.Samples) < minSamples {
+			return p.links[i].head.wrong("%q has %d values; want %d at least: two to fit and one to predict", c.Name, len(c.Samples), minSamples)
 		}
 	}
 	return nil

@@ -215,16 +215,16 @@ func (t *Table) check() error {
 }
 
 func (c Column) check() error {
-	if len(c.Samples) < leastSamples {
-		return fmt.Errorf("%d samples; want %d at least", len(c.Samples), leastSamples)
+	if len(c.Samples) < minSamples {
+		return fmt.Errorf("%d samples; want %d at least", len(c.Samples), minSamples)
 	}
 	for i, s := range c.Samples {
 		switch {
 		case i == 0 && s.OffloadGB != 0:
 			return fmt.Errorf("the first sample offloads %v GB; want 0", s.OffloadGB)
-		case i > 0 && !(s.OffloadGB-c.Samples[i-1].OffloadGB >= leastOffloadGB) || s.OffloadGB > mostOffloadGB:
+		case i > 0 && !(s.OffloadGB-c.Samples[i-1].OffloadGB >= minOffloadGB) || s.OffloadGB > maxOffloadGB:
 			return fmt.Errorf("offload %v GB is not ascending or out of range", s.OffloadGB)
-		case !(s.Seconds >= leastSeconds && s.Seconds <= mostSeconds):
+		case !(s.Seconds >= minSeconds && s.Seconds <= maxSeconds):
 			return fmt.Errorf("%v seconds at %v GB are out of range", s.Seconds, s.OffloadGB)
 		}
 	}

@@ -211,9 +211,9 @@ func (c *chart) span(s Span) {
 }
 
 // shorten cuts a name to a width.
-func shorten(text string, most, size float64) string {
+func shorten(text string, maximum, size float64) string {
 	runes := []rune(text)
-	for len(runes) > 1 && svg.TextWidth(string(runes), size) > most {
+	for len(runes) > 1 && svg.TextWidth(string(runes), size) > maximum {
 		runes = runes[:len(runes)-1]
 	}
 	if len(runes) < len([]rune(text)) {

@@ -62,7 +62,7 @@ func stages(t *rapid.T, prefix string) []placement.Stage {
 	var out []placement.Stage
 	for i := range rapid.IntRange(1, 6).Draw(t, "stages") {
 		f := func(name string) float64 { return rapid.Float64Range(0, 3).Draw(t, name) }
-		s := placement.Stage{Name: fmt.Sprint(prefix, i), Device: "cuda:0", Blocks: 1, Compute: f("compute"), Expansion: f("expansion"), Stall: f("stall"), Hop: f("hop")}
+		s := placement.Stage{Name: fmt.Sprint(prefix, i), Device: "cuda:0", Blocks: 1, Compute: f("compute"), DequantiseSeconds: f("expansion"), Stall: f("stall"), Hop: f("hop")}
 		if rapid.Bool().Draw(t, "streams") {
 			s.Ring = rapid.IntRange(1, 2).Draw(t, "ring")
 			s.Stream = s.Stall * rapid.Float64Range(0, 1).Draw(t, "stream")
@@ -121,7 +121,7 @@ func TestPlacedPlans(t *testing.T) {
 		for _, o := range []placement.Objective{{}, {Kind: placement.ObjectivePair}, {Kind: placement.ObjectiveBatch, Size: 4}} {
 			p := placement.Problem{Model: m.Model, Batches: m.Batches, Nodes: nodes, Objective: o}
 			plan, err := placement.Place(p, placement.Options{SkipLosses: true})
-			if placement.Infeasible(err) {
+			if placement.IsInfeasible(err) {
 				continue
 			}
 			if err != nil {
@@ -158,7 +158,7 @@ func pictures() map[string]*Timeline {
 	three, p3 := made(placement.ObjectivePair, 0, []placement.Stage{
 		{Name: "tower", Devices: []string{"cuda:0", "cuda:1"}, Degree: 2, Blocks: 19, Head: true, Compute: 0.8, Hop: 0.24},
 		{Name: "laptop", Device: "cuda:0", First: 19, Blocks: 8, Compute: 0.6, Stall: 0.2, Stream: 0.2, Ring: 1, Hop: 0.24, Tiers: []placement.Tier{{Kind: placement.TierRAM, Blocks: 4}}},
-		{Name: "attic", Device: "cpu", First: 27, Blocks: 30, Tail: true, Compute: 1.1, Expansion: 0.15, Hop: 0.01, Slots: 1},
+		{Name: "attic", Device: "cpu", First: 27, Blocks: 30, Tail: true, Compute: 1.1, DequantiseSeconds: 0.15, Hop: 0.01, Slots: 1},
 	})
 	var many []placement.Stage
 	for i := range 12 {

@@ -198,8 +198,8 @@ func (t *Timeline) shared(s placement.Stage, first, forward int, start float64) 
 	for i, m := range s.Members {
 		exchange = math.Max(exchange, m.Exchanged)
 		if i > 0 {
-			done := math.Min(start+m.Compute+m.Expansion, end)
-			t.span(first+i, SpanCompute, forward, start, done, m.Part())
+			done := math.Min(start+m.Compute+m.DequantiseSeconds, end)
+			t.span(first+i, SpanCompute, forward, start, done, m.ShareText())
 			t.span(first+i, SpanWeights, forward, done, end, "wait")
 		}
 	}
@@ -207,7 +207,7 @@ func (t *Timeline) shared(s placement.Stage, first, forward int, start float64) 
 }
 
 // busy returns a stage's seconds for one forward.
-func busy(s placement.Stage) float64 { return s.Compute + s.Expansion + s.Stall }
+func busy(s placement.Stage) float64 { return s.Compute + s.DequantiseSeconds + s.Stall }
 
 // maxPieces limits the alternations of copying and computing that are drawn when they do not overlap.
 const maxPieces = 8
@@ -219,9 +219,9 @@ func (t *Timeline) stage(s placement.Stage, device, copies, m int, start float64
 		if s.Stream > 0 {
 			t.span(copies, SpanCopy, m, start, math.Min(start+s.Stream, end), "")
 		}
-		own, label, expanded := s.Compute, s.Span(), start+s.Compute+s.Expansion
+		own, label, expanded := s.Compute, s.Span(), start+s.Compute+s.DequantiseSeconds
 		if len(s.Members) > 0 { // it waits for the other members for the remaining time
-			own, label = math.Min(own, s.Members[0].Compute), label+", "+s.Members[0].Part()
+			own, label = math.Min(own, s.Members[0].Compute), label+", "+s.Members[0].ShareText()
 		}
 		t.span(device, SpanCompute, m, start, start+own, label)
 		t.span(device, SpanWeights, m, start+own, start+s.Compute, "wait")

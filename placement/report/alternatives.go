@@ -21,7 +21,7 @@ type Alternative struct {
 	Nodes       []string `json:"nodes"`
 	Stages      int      `json:"stages"`
 	Pipelines   int      `json:"pipelines"`
-	Cut         string   `json:"cut"` // "a 0-20, b 21-39"
+	Partition   string   `json:"cut"` // "a 0-20, b 21-39"
 
 	Kind string `json:"kind,omitempty"`      // the machine-readable form of What; docs/schema/plan.schema.json lists the values
 	Node string `json:"node_name,omitempty"` // the node that the kind without_node leaves out
@@ -30,7 +30,7 @@ type Alternative struct {
 // String returns the line for the terminal. It names a split by its standard term, whereas What keeps its released text.
 func (a Alternative) String() string {
 	term := map[string]string{"layers": "pipeline parallelism", "tokens": "sequence parallelism", "tensor": "tensor parallelism"}[a.Kind]
-	return fmt.Sprintf("%s: %s, %.2f times as long (%s)", cmp.Or(term, a.What), placement.PerStep(a.StepSeconds), a.Factor, a.Cut)
+	return fmt.Sprintf("%s: %s, %.2f times as long (%s)", cmp.Or(term, a.What), placement.PerStep(a.StepSeconds), a.Factor, a.Partition)
 }
 
 const (
@@ -71,7 +71,7 @@ func (s *searcher) alternatives() []Alternative {
 	if s.problem.Constraints.Split == placement.SplitAuto {
 		known := len(all)
 		for _, k := range splitKinds() {
-			try(Alternative{What: k.what, Kind: string(k.split)}, with(func(c *placement.Constraints) { free(c); c.Cut(k.split) }))
+			try(Alternative{What: k.what, Kind: string(k.split)}, with(func(c *placement.Constraints) { free(c); c.SetSplit(k.split) }))
 		}
 		for i := range all[known:] {
 			all[known+i].kind = true
@@ -100,7 +100,7 @@ func (s *searcher) alternatives() []Alternative {
 	if strings.HasPrefix(s.plan.Numerics(), "stable") {
 		try(Alternative{What: "in one numerics class", Kind: "one_class"}, with(func(c *placement.Constraints) {
 			free(c)
-			c.Numerics, c.SameRows, c.KV = placement.NumericsOne, true, ""
+			c.Numerics, c.BitIdentical, c.KV = placement.NumericsOne, true, ""
 		}))
 	}
 	for _, o := range s.otherObjectives() {
@@ -155,7 +155,7 @@ func isOffloaded(g placement.Stage) bool {
 
 // samePlan reports whether two plans put the same blocks on the same devices.
 func samePlan(a, b *placement.Plan) bool {
-	return a.SameCut(b) && slices.EqualFunc(a.Stages, b.Stages, func(x, y placement.Stage) bool {
+	return a.SamePartition(b) && slices.EqualFunc(a.Stages, b.Stages, func(x, y placement.Stage) bool {
 		return slices.Equal(x.Devices, y.Devices) && x.Pipeline == y.Pipeline && x.Degree == y.Degree
 	})
 }
@@ -172,9 +172,9 @@ func newAlternative(what Alternative, plan *placement.Plan, step float64) Altern
 	for _, g := range plan.Stages {
 		parts = append(parts, fmt.Sprintf("%s %d-%d", g.Names(), g.First, g.First+g.Blocks-1))
 	}
-	a.Cut = plaintext.List(parts, 8)
-	if needs := plan.NeedsText(); needs != "" {
-		a.Cut += "; " + needs
+	a.Partition = plaintext.List(parts, 8)
+	if needs := plan.BandwidthText(); needs != "" {
+		a.Partition += "; " + needs
 	}
 	return a
 }

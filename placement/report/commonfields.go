@@ -11,9 +11,9 @@ import (
 	"github.com/distorch/distorch/placement"
 )
 
-// Seat is a device assignment: one device that runs a stage, alone or with others. `distorch plan`, `distorch status`
+// DeviceAssignment is a device assignment: one device that runs a stage, alone or with others. `distorch plan`, `distorch status`
 // and the HTTPS API all report these common fields, beside their own older ones.
-type Seat struct {
+type DeviceAssignment struct {
 	NodeName string `json:"node_name"`
 	NodeID   string `json:"node_id"`
 	Device   string `json:"device"`
@@ -22,16 +22,16 @@ type Seat struct {
 	Slots uint32 `json:"slots"` // staging buffers for dequantisation
 	Ring  uint32 `json:"ring"`  // staging buffers for offloaded blocks
 
-	Compute   float64 `json:"compute_seconds"` // per forward
-	Expand    float64 `json:"expand_seconds"`  // dequantisation time that does not overlap with compute
-	Stream    float64 `json:"stream_seconds"`  // time of weight transfers per forward, overlapped or not
-	Load      float64 `json:"load_seconds"`    // 0: a rate is not known
-	PeakBytes uint64  `json:"peak_bytes"`
+	Compute    float64 `json:"compute_seconds"` // per forward
+	Dequantise float64 `json:"expand_seconds"`  // dequantisation time that does not overlap with compute
+	Stream     float64 `json:"stream_seconds"`  // time of weight transfers per forward, overlapped or not
+	Load       float64 `json:"load_seconds"`    // 0: a rate is not known
+	PeakBytes  uint64  `json:"peak_bytes"`
 }
 
 // Stage has the common fields of a stage.
 type Stage struct {
-	Seat
+	DeviceAssignment
 	Pipeline   uint32  `json:"pipeline"`
 	FirstBlock uint32  `json:"first_block"`
 	Blocks     uint32  `json:"blocks"`
@@ -54,28 +54,28 @@ type Rank struct {
 
 // Member has the common fields of one of several devices that run a stage together.
 type Member struct {
-	Seat
+	DeviceAssignment
 	Share float64 `json:"share"` // of the tokens; of the weights where the split is tensor
 }
 
 // Forecast has the common fields of a plan's predicted times.
 type Forecast struct {
-	Step    float64 `json:"step_seconds"` // the time that the objective minimises
-	Pair    float64 `json:"pair_seconds"` // cond and uncond, both in flight
-	Compute float64 `json:"compute_seconds"`
-	Expand  float64 `json:"expand_seconds"`
-	Hop     float64 `json:"hop_seconds"`
-	Waiting float64 `json:"waiting_seconds"`
-	Load    float64 `json:"load_seconds"`
-	Switch  float64 `json:"switch_seconds,omitempty"` // delay after the other model of a pair has run
-	Forward float64 `json:"forward_seconds"`          // of a single forward
+	Step       float64 `json:"step_seconds"` // the time that the objective minimises
+	Pair       float64 `json:"pair_seconds"` // cond and uncond, both in flight
+	Compute    float64 `json:"compute_seconds"`
+	Dequantise float64 `json:"expand_seconds"`
+	Hop        float64 `json:"hop_seconds"`
+	Waiting    float64 `json:"waiting_seconds"`
+	Load       float64 `json:"load_seconds"`
+	Switch     float64 `json:"switch_seconds,omitempty"` // delay after the other model of a pair has run
+	Forward    float64 `json:"forward_seconds"`          // of a single forward
 }
 
 // NewForecast summarises a plan's times.
 func NewForecast(p *placement.Plan) Forecast {
 	f := Forecast{
 		Step: p.StepSeconds, Pair: p.Pair.StepSeconds, Forward: p.StepSeconds,
-		Compute: p.Parts.Compute, Expand: p.Parts.Streaming, Hop: p.Parts.Hops, Waiting: p.Parts.Waiting, Load: p.LoadSeconds,
+		Compute: p.Parts.Compute, Dequantise: p.Parts.Streaming, Hop: p.Parts.Hops, Waiting: p.Parts.Waiting, Load: p.LoadSeconds,
 	}
 	var each []float64 // of one forward on each pipeline
 	for _, x := range p.Pipelines {
@@ -96,9 +96,9 @@ func NewForecast(p *placement.Plan) Forecast {
 // newStage returns the common fields of a plan's stage.
 func newStage(s *placement.Stage) Stage {
 	return Stage{
-		Seat: Seat{
+		DeviceAssignment: DeviceAssignment{
 			NodeName: s.Name, NodeID: string(s.Node), Device: s.Device, Class: s.Class, Slots: uint32(s.Slots), Ring: uint32(s.Ring),
-			Compute: s.Compute, Expand: s.Expansion, Stream: s.Stream, Load: s.Load, PeakBytes: uint64(s.Peak),
+			Compute: s.Compute, Dequantise: s.DequantiseSeconds, Stream: s.Stream, Load: s.Load, PeakBytes: uint64(s.Peak),
 		},
 		Pipeline: uint32(s.Pipeline), FirstBlock: uint32(s.First), Blocks: uint32(s.Blocks), Head: s.Head, Tail: s.Tail,
 		Stall: s.Stall, Hop: s.Hop, Split: string(s.Split), Exchange: string(s.Exchange), KV: s.KV, Ranks: newRanks(s),
@@ -120,9 +120,9 @@ func newRanks(s *placement.Stage) (out []Rank) {
 }
 
 func newMember(m *placement.Member) Member {
-	return Member{Share: m.Share, Seat: Seat{
+	return Member{Share: m.Share, DeviceAssignment: DeviceAssignment{
 		NodeName: m.Name, NodeID: string(m.Node), Device: m.Device, Class: m.Class, Slots: uint32(m.Slots), Ring: uint32(m.Ring),
-		Compute: m.Compute, Expand: m.Expansion, Stream: m.Stream, Load: m.Load, PeakBytes: uint64(m.Peak),
+		Compute: m.Compute, Dequantise: m.DequantiseSeconds, Stream: m.Stream, Load: m.Load, PeakBytes: uint64(m.Peak),
 	}}
 }
 
@@ -149,7 +149,7 @@ type (
 		NodeID   placement.NodeID `json:"node_id,omitempty"`
 	}
 	wireJSON struct {
-		placement.Wire
+		placement.ExchangeLink
 		name
 	}
 	singleJSON struct {
@@ -189,8 +189,8 @@ func (r Report) MarshalJSON() ([]byte, error) {
 			names[m.Node] = m.Name
 			one.Members = append(one.Members, memberJSON{solverMember{member{*m}}, newMember(m)})
 		}
-		if s.Wire != (placement.Wire{}) {
-			one.Wire = &wireJSON{s.Wire, name{names[s.Wire.Node], s.Wire.Node}}
+		if s.ExchangeLink != (placement.ExchangeLink{}) {
+			one.Wire = &wireJSON{s.ExchangeLink, name{names[s.ExchangeLink.Node], s.ExchangeLink.Node}}
 		}
 		out.Stages = append(out.Stages, one)
 	}

@@ -46,7 +46,7 @@ type Report struct {
 	Published    []string         `json:"published"` // devices and links whose rates are specifications, not measurements
 	Queue        *Queue           `json:"queue,omitempty"`
 	Alternatives []Alternative    `json:"alternatives"`
-	Rivals       []rivals.Outcome `json:"rivals"`
+	Baselines    []rivals.Outcome `json:"rivals"`
 	Sensitivity  []Gain           `json:"sensitivity"`
 	WhatIf       []whatif.Row     `json:"what_if,omitempty"` // filled in by the caller
 
@@ -90,7 +90,7 @@ type Queue struct {
 type Options struct {
 	Queue        bool // compare with the best plan for a queue
 	Alternatives bool // runner-up plans, and forecasts for unused nodes
-	Rivals       bool
+	Baselines    bool
 	Sensitivity  bool
 	Variants     []Variant // other tables of the model that sensitivity may try
 	// Place plans a variation of the problem. Nil means [placement.Place] without losses.
@@ -111,8 +111,8 @@ func New(p placement.Problem, plan *placement.Plan, opt Options) (*Report, error
 		r.Alternatives = s.alternatives()
 		r.Plan.Unused = s.explainUnused()
 	}
-	if opt.Rivals && s.err == nil {
-		r.Rivals, s.err = rivals.Compare(p, plan.StepSeconds)
+	if opt.Baselines && s.err == nil {
+		r.Baselines, s.err = rivals.Compare(p, plan.StepSeconds)
 	}
 	if opt.Sensitivity && !plan.Forced {
 		r.Sensitivity = s.sensitivity(opt.Variants)
@@ -175,7 +175,7 @@ func (r *Report) complete() {
 	ensureNonNil(&r.Notes)
 	ensureNonNil(&r.Published)
 	ensureNonNil(&r.Alternatives)
-	ensureNonNil(&r.Rivals)
+	ensureNonNil(&r.Baselines)
 	ensureNonNil(&r.Sensitivity)
 }
 
@@ -278,7 +278,7 @@ func (s *searcher) placeRequired(p placement.Problem) *placement.Plan {
 	switch {
 	case err == nil:
 		return plan
-	case placement.Infeasible(err), errors.As(err, &pin):
+	case placement.IsInfeasible(err), errors.As(err, &pin):
 		return nil
 	}
 	s.err = err
@@ -330,7 +330,7 @@ func (r *Report) Explain() string {
 		}
 	}
 	section("other plans", len(r.Alternatives), func(i int) string { return r.Alternatives[i].String() })
-	section("baselines, in the same cost model", len(r.Rivals), func(i int) string { return r.Rivals[i].Title + ": " + r.Rivals[i].String() })
+	section("baselines, in the same cost model", len(r.Baselines), func(i int) string { return r.Baselines[i].Title + ": " + r.Baselines[i].String() })
 	section("what would help most", len(r.Sensitivity), func(i int) string { return r.Sensitivity[i].String() })
 	return b.String()
 }

@@ -101,7 +101,7 @@ func TestNumericsOfMembers(t *testing.T) {
 		p.Constraints.Numerics = c.allowed
 		for i := range p.Nodes {
 			d := &p.Nodes[i].Devices[0]
-			if d.Class, d.AnyRows = "torch/x", c.anyRows; i == 1 {
+			if d.Class, d.BatchInvariant = "torch/x", c.anyRows; i == 1 {
 				d.Class = c.other
 			}
 		}
@@ -147,7 +147,7 @@ func everything(p placement.Problem) Options {
 	half := p
 	half.Model.Runs = []placement.Run{p.Model.Runs[0]}
 	half.Model.Runs[0].Block.Weights /= 2
-	return Options{Queue: true, Alternatives: true, Rivals: true, Sensitivity: true, Variants: []Variant{{"weights stored in eight bits", half}}}
+	return Options{Queue: true, Alternatives: true, Baselines: true, Sensitivity: true, Variants: []Variant{{"weights stored in eight bits", half}}}
 }
 
 func report(t *testing.T, p placement.Problem, opt Options) *Report {
@@ -275,8 +275,8 @@ func TestAlternatives(t *testing.T) {
 			t.Errorf("%+v", r.Alternatives)
 		}
 		for j := range i {
-			if r.Alternatives[j].Cut == a.Cut {
-				t.Errorf("%s twice", a.Cut)
+			if r.Alternatives[j].Partition == a.Partition {
+				t.Errorf("%s twice", a.Partition)
 			}
 		}
 	}

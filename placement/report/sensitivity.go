@@ -127,7 +127,7 @@ func (s *searcher) int8KVGain() []Gain {
 	p := s.problem
 	p.Constraints.KV = placement.KVInt8
 	plan := s.place(p)
-	if plan == nil || plan.NotNarrow() != "" || 1-plan.StepSeconds/s.plan.StepSeconds < minSavedByInt8KV {
+	if plan == nil || plan.Int8KVNote() != "" || 1-plan.StepSeconds/s.plan.StepSeconds < minSavedByInt8KV {
 		return nil
 	}
 	return []Gain{{Change: "with --kv int8, which changes values", Kind: "kv_int8", StepSeconds: plan.StepSeconds, Saved: 1 - plan.StepSeconds/s.plan.StepSeconds}}

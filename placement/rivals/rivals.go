@@ -55,7 +55,7 @@ type Outcome struct {
 	StepSeconds float64 `json:"step_seconds,omitempty"`
 	Factor      float64 `json:"factor,omitempty"` // StepSeconds divided by the plan's
 	Nodes       int     `json:"nodes,omitempty"`
-	Cut         string  `json:"cut,omitempty"` // in the syntax of pins: "a=30,b=10"
+	Partition   string  `json:"cut,omitempty"` // in the syntax of pins: "a=30,b=10"
 	Why         string  `json:"why,omitempty"` // set if it does not fit
 }
 
@@ -91,7 +91,7 @@ func price(p placement.Problem, r Rule) (Outcome, error) {
 		Fit: p.Constraints.Fit, MaxDegree: p.Constraints.MaxDegree, MaxPipelines: 1, MaxNodes: 1,
 	}
 	if r != RuleSingle {
-		c.Pins, o.Why = Cut(p, r)
+		c.Pins, o.Why = Partition(p, r)
 		if o.Why != "" {
 			return o, nil
 		}
@@ -101,18 +101,18 @@ func price(p placement.Problem, r Rule) (Outcome, error) {
 	plan, err := placement.Place(p, placement.Options{SkipLosses: true})
 	switch {
 	case err == nil:
-	case placement.Infeasible(err):
+	case placement.IsInfeasible(err):
 		o.Why = "out of memory: " + short(err)
 		return o, nil
 	default:
 		return o, err
 	}
-	o.Fits, o.StepSeconds, o.Nodes, o.Cut = true, plan.StepSeconds, nodes(plan), Text(pins(plan))
+	o.Fits, o.StepSeconds, o.Nodes, o.Partition = true, plan.StepSeconds, nodes(plan), Text(pins(plan))
 	return o, nil
 }
 
 func short(err error) string {
-	var misfit *placement.MisfitError
+	var misfit *placement.StageTooLargeError
 	var nowhere *placement.InfeasibleError
 	switch {
 	case errors.As(err, &misfit):
@@ -169,8 +169,8 @@ type host struct {
 	memory placement.Bytes
 }
 
-// Cut partitions the blocks by [RuleAll] or [RuleFewest], or returns the reason why it cannot.
-func Cut(p placement.Problem, r Rule) (pins []placement.Pin, why string) {
+// Partition partitions the blocks by [RuleAll] or [RuleFewest], or returns the reason why it cannot.
+func Partition(p placement.Problem, r Rule) (pins []placement.Pin, why string) {
 	hosts := usable(p)
 	if len(hosts) == 0 {
 		return nil, "no host can be used"

@@ -48,7 +48,7 @@ func TestCompare(t *testing.T) {
 	}
 	var text []string
 	for _, o := range got {
-		text = append(text, fmt.Sprintf("%s %s [%s]", o.Rule, o, o.Cut))
+		text = append(text, fmt.Sprintf("%s %s [%s]", o.Rule, o, o.Partition))
 	}
 	want := []string{
 		"single-host 60.0 s/it, 1.00 times as long [a=40]",
@@ -73,7 +73,7 @@ func TestOutOfMemory(t *testing.T) {
 		}
 	}
 	p.Constraints.Exclude = []string{"a"}
-	if _, why := Cut(p, RuleAll); why != "no host can be used" {
+	if _, why := Partition(p, RuleAll); why != "no host can be used" {
 		t.Errorf("%q", why)
 	}
 }
@@ -115,7 +115,7 @@ func TestNeverBelowOptimum(t *testing.T) {
 		step := 0.0
 		if err == nil {
 			step = plan.StepSeconds
-		} else if !placement.Infeasible(err) {
+		} else if !placement.IsInfeasible(err) {
 			t.Fatal(err)
 		}
 		got, err := Compare(p, step)

@@ -76,7 +76,7 @@ func (e *editor) addNode(w word) error {
 		return e.bad(name, "", "a name that no node has yet")
 	}
 	n := placement.Node{
-		ID: placement.NodeID(name.s), Name: name.s, HasModel: true, Member: true, Cards: true, PeerLatency: cluster.PeerLatency,
+		ID: placement.NodeID(name.s), Name: name.s, HasModel: true, Member: true, AllowsPerDevice: true, PeerLatency: cluster.PeerLatency,
 		Link: placement.Link{BytesPerSecond: oneGigabit, Latency: 1e-4, Source: placement.SourceGiven},
 	}
 	at := items.at
@@ -242,14 +242,14 @@ func (e *editor) set(key string, w word) (err error) {
 		c.Fit = placement.Fit(w.s)
 		err = e.oneOf(w, []string{string(placement.FitFallback), string(placement.FitStrict)})
 	case "split":
-		c.Cut(placement.Split(w.s))
+		c.SetSplit(placement.Split(w.s))
 		err = e.oneOf(w, []string{string(placement.SplitAuto), string(placement.SplitLayers), string(placement.SplitTokens), string(placement.SplitTensor), string(placement.SplitSums)})
 	case "kv":
 		c.KV = w.s
 		err = e.oneOf(w, []string{placement.KVInt8})
 	case "numerics":
 		c.Numerics = placement.Numerics(w.s)
-		c.SameRows = c.Numerics == placement.NumericsOne
+		c.BitIdentical = c.Numerics == placement.NumericsOne
 		err = e.oneOf(w, []string{string(placement.NumericsAny), string(placement.NumericsTokens), string(placement.NumericsStable), string(placement.NumericsOne)})
 	}
 	return err

@@ -100,7 +100,7 @@ func (o Options) place(s Scenario, changes []string) (*placement.Plan, error) {
 // newRow converts the result of a placement. A scenario that does not fit is a row, not an error.
 func newRow(plan *placement.Plan, err error) (Row, error) {
 	if err != nil {
-		if !placement.Infeasible(err) {
+		if !placement.IsInfeasible(err) {
 			return Row{}, err
 		}
 		return refused(err), nil

@@ -82,7 +82,7 @@ func TestApply(t *testing.T) {
 		{"max-nodes=1;exclude a", func(p placement.Problem) any { return fmt.Sprint(p.Constraints.MaxNodes, p.Constraints.Exclude) }, "1 [n-a]"},
 		{"objective=pair", func(p placement.Problem) any { return p.Objective.Kind }, placement.ObjectivePair},
 		{"kv=int8", func(p placement.Problem) any { return p.Constraints.KV }, "int8"},
-		{"reserve=1GB; fit=strict; numerics=one; max-degree=1; max-pipelines=2", func(p placement.Problem) any { return p.Constraints }, placement.Constraints{Reserve: 1e9, Fit: "strict", Numerics: "one", SameRows: true, MaxDegree: 1, MaxPipelines: 2}},
+		{"reserve=1GB; fit=strict; numerics=one; max-degree=1; max-pipelines=2", func(p placement.Problem) any { return p.Constraints }, placement.Constraints{Reserve: 1e9, Fit: "strict", Numerics: "one", BitIdentical: true, MaxDegree: 1, MaxPipelines: 2}},
 	} {
 		base := home()
 		s, err := Apply(base, c.edit, options())

@@ -112,7 +112,7 @@ func compare(t *testing.T, p *graph.Program, c stage.Checkpoint, stored map[stri
 	}
 	_, peak, _ := session.Account()
 	forecast := f.Peak()
-	f.Scratch, f.Expansion = f.Scratch+scratch, expanding
+	f.Scratch, f.Dequantisation = f.Scratch+scratch, expanding
 	got, want := f.Peak(), peak
 	if off := float64(got-want) / float64(want); off < -tolerance || off > tolerance {
 		t.Errorf("forecast %v, with the engine's own %v, account %v: %+.1f%% off (%+v)", forecast, got, want, 100*off, f)

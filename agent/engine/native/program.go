@@ -69,7 +69,7 @@ func (s *session) Compile(_ context.Context, seg *graph.Segment) (engine.Program
 	}
 	for i := range seg.Steps {
 		st := &seg.Steps[i]
-		if st.View || st.Left {
+		if st.View || st.Skipped {
 			continue
 		}
 		f, err := p.compileStep(st)

@@ -49,7 +49,7 @@ func fuseNorms(s *graph.Segment) []graph.Step {
 			}
 		}
 		if isDirect {
-			steps[i].Left = !s.Kept // A tap may read the norm's result.
+			steps[i].Skipped = !s.RetainsValues // A tap may read the norm's result.
 		} else { // A copy carries the norm's input to the consumers.
 			steps[i].Node = graph.Node{Op: graph.OpCast, In: norm.In, Out: norm.Out}
 		}
@@ -61,7 +61,7 @@ func fuseNorms(s *graph.Segment) []graph.Step {
 // if step i is not a norm that can be fused.
 func findFusion(s *graph.Segment, i int) (graph.Op, []int) {
 	st := &s.Steps[i]
-	if st.Left || st.View || st.Op != graph.OpLayerNorm && st.Op != graph.OpRMSNorm || st.Attrs.Plus1 {
+	if st.Skipped || st.View || st.Op != graph.OpLayerNorm && st.Op != graph.OpRMSNorm || st.Attrs.Plus1 {
 		return "", nil
 	}
 	x := &s.Values[st.In[0]]
@@ -136,7 +136,7 @@ func findRotation(s *graph.Segment, id graph.ValueID) []int {
 // findReaders returns the executed steps that read a value.
 func findReaders(s *graph.Segment, id graph.ValueID) (readers []int) {
 	for i := range s.Steps {
-		if !s.Steps[i].Left && slices.Contains(s.Steps[i].In, id) {
+		if !s.Steps[i].Skipped && slices.Contains(s.Steps[i].In, id) {
 			readers = append(readers, i)
 		}
 	}
@@ -151,7 +151,7 @@ func isOverwritten(s *graph.Segment, id graph.ValueID, first, end int) bool {
 		return o.Place.Space == v.Place.Space && o.Place.Index == v.Place.Index && o.Place.Offset < endOffset(v) && v.Place.Offset < endOffset(o)
 	}
 	return slices.ContainsFunc(s.Steps[first:end], func(st graph.Step) bool {
-		return !st.Left && !st.View && slices.ContainsFunc(st.Out, overlaps)
+		return !st.Skipped && !st.View && slices.ContainsFunc(st.Out, overlaps)
 	})
 }
 

@@ -22,7 +22,7 @@ func fusedNorms(s *graph.Segment) map[string]bool {
 		return out
 	}
 	for i := range s.Steps {
-		if st := &s.Steps[i]; !st.Left && !st.View && (st.Op == graph.OpLayerNorm || st.Op == graph.OpRMSNorm) {
+		if st := &s.Steps[i]; !st.Skipped && !st.View && (st.Op == graph.OpLayerNorm || st.Op == graph.OpRMSNorm) {
 			_, consumers := findFusion(s, i)
 			name, _, _ := strings.Cut(s.Values[st.Out[0]].Name, "#")
 			out[name] = len(consumers) > 0
@@ -84,12 +84,12 @@ func compareCachedParts(t *testing.T, p *graph.Program, compare func(whole, part
 	if err != nil {
 		t.Fatal(err)
 	}
-	steady, err := p.Steady(true, 0)
+	steady, err := p.StepInvariants(true, 0)
 	if err != nil {
 		t.Fatal(err)
 	}
-	seen := map[*graph.Parted]bool{nil: true}
-	for i, parted := range steady.Parts(launches, true).Of(func(int) bool { return true }) {
+	seen := map[*graph.CachedSegment]bool{nil: true}
+	for i, parted := range steady.AnalyseLaunches(launches, true).Split(func(int) bool { return true }) {
 		if !seen[parted] {
 			seen[parted] = true
 			compare(launches[i].Segment, parted.Once)

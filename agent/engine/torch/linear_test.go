@@ -43,7 +43,7 @@ func (c layerCase) segment(t *testing.T) *graph.Segment {
 		g.Values, g.Outputs = append(g.Values, value("z", c.features)), []graph.ValueID{2}
 		g.Nodes = append(g.Nodes, graph.Node{Op: graph.OpSiLU, In: []graph.ValueID{1}, Out: []graph.ValueID{2}})
 	}
-	s, err := graph.Alone("layer", g, nil, c.compute)
+	s, err := graph.SpecialiseGraph("layer", g, nil, c.compute)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -151,7 +151,7 @@ func numbers[T ~int32](in []T) []int32 {
 func toWire(s *graph.Segment) wireSegment {
 	w := wireSegment{
 		Compute: s.Compute.String(), Inputs: numbers(s.Inputs), Constants: numbers(s.Constants), Outputs: numbers(s.Outputs),
-		Arena: int64(s.Arena), Kept: s.Kept, Kernels: s.Kernels, Weights: [][]int64{}, DTypes: []string{},
+		Arena: int64(s.Arena), Kept: s.RetainsValues, Kernels: s.Kernels, Weights: [][]int64{}, DTypes: []string{},
 		Codes: s.Int8Weights(), Roles: linear.Roles(s), Steps: []wireStep{},
 	}
 	for i, x := range s.Weights {
@@ -170,7 +170,7 @@ func toWire(s *graph.Segment) wireSegment {
 	steps := fuseNorms(s)
 	for i := range steps {
 		st := &steps[i]
-		if st.Left {
+		if st.Skipped {
 			continue
 		}
 		w.Steps = append(w.Steps, wireStep{

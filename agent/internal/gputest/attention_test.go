@@ -115,7 +115,7 @@ func value(name string, shape ...int64) graph.Value {
 
 func segmentOf(t *testing.T, g *graph.Graph, compute tensor.DType) *graph.Segment {
 	t.Helper()
-	seg, err := graph.Alone("test", g, nil, compute)
+	seg, err := graph.SpecialiseGraph("test", g, nil, compute)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -185,7 +185,7 @@ func (s *fileState) checkLoadable() error {
 	if _, err := io.ReadFull(f, magic[:]); err != nil {
 		return err
 	}
-	if !checkpoint.Named(s.path) || strings.EqualFold(filepath.Ext(s.path), ".gguf") != (string(magic[:]) == "GGUF") {
+	if !checkpoint.IsCheckpointName(s.path) || strings.EqualFold(filepath.Ext(s.path), ".gguf") != (string(magic[:]) == "GGUF") {
 		return errors.New("its ending does not match its format; rename it")
 	}
 	return nil

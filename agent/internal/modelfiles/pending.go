@@ -75,7 +75,7 @@ func (m *Manager) deployedNames(ctx context.Context) (names []string) {
 func (m *Manager) fileNames(ctx context.Context, refs ...string) []string {
 	names := slices.Clone(refs)
 	for _, ref := range refs {
-		if checkpoint.Named(ref) {
+		if checkpoint.IsCheckpointName(ref) {
 			continue // It is no id. This saves a request before each prompt.
 		}
 		if model, err := store.Get(ctx, m.cfg.Store, store.ModelKey(ref)); err == nil {

@@ -201,7 +201,7 @@ func (o *Source) Prefetcher(source func(weight string) arch.Source) func([]strin
 		var all []checkpoint.Tensor
 		for _, weight := range names {
 			for _, s := range source(weight).Slices {
-				key := layer(quantised.Plain(s.Tensor))
+				key := layer(quantised.OriginalName(s.Tensor))
 				all = append(all, of[key]...)
 				delete(of, key)
 			}

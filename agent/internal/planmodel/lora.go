@@ -87,7 +87,7 @@ func (o *Opener) applyLoRAs(ctx context.Context, p *pb.Plan, m *graph.Model, fil
 		return nil, plain, nil, err
 	}
 	made := func(weight string) bool {
-		_, ok := with.Made[weight]
+		_, ok := with.Computed[weight]
 		return ok
 	}
 	if !isIdentified {

@@ -15,7 +15,7 @@
 // A stage keeps one set of values for each forward in flight, and at least two. Qwen-Image 2.1 also
 // caches the keys and values of references, which take 16 KiB per token and block.
 //
-// Step-invariant values are derived, not declared. graph.Steady propagates invariance from the
+// Step-invariant values are derived, not declared. graph.StepInvariants propagates invariance from the
 // inputs through all stages. A value is cached if that saves more than one pass over its bytes, and
 // if a later step reads it. Cached and uncached parts share the same weights. The cache key is a
 // digest of the value's inputs and LoRA strengths, so conditioning may change during a run. The

@@ -300,7 +300,7 @@ func (r *rig) shareStage(ctx context.Context, exchange string, agents int, share
 			s.Members[i].Without = []string{"txt"}
 		}
 	}
-	s.NumericsClass = placement.SharedClass(classes, false)
+	s.NumericsClass = placement.SeqParallelClass(classes, false)
 	m := s.Members[0]
 	s.Node, s.NodeName, s.Device, s.Address, s.Incarnation = m.Node, m.NodeName, m.Device, m.Address, m.Incarnation
 	r.plan.Stages = []*pb.Stage{s}

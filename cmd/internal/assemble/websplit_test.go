@@ -148,7 +148,7 @@ func checkedRun(t *testing.T, conn *grpc.ClientConn) {
 // steps, CFG 3, f32.
 func asInComfyUI(t *testing.T, conn *grpc.ClientConn) {
 	result := sampledBy(t, conn, "f32", 7, 12, nil)
-	demoModel().Traits().Latent.Out(1, result.Latent)
+	demoModel().Traits().Latent.ToVAE(1, result.Latent)
 	var own bytes.Buffer
 	if err := safetensors.Encode(&own, []safetensors.Data{safetensors.FromFloat32s("latent_tensor", result.Shape, result.Latent)}, nil); err != nil {
 		t.Fatal(err)

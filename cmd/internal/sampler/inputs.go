@@ -65,24 +65,24 @@ func (m Model) ReadGiven(paths []string, width, height, frames int) (g Given, er
 
 // latentsBeside is how many latents stand beside the noise.
 func (m Model) latentsBeside() int {
-	if m.Beside.Channels == 0 {
+	if m.Concat.Channels == 0 {
 		return 0
 	}
-	return int(max(1, m.Beside.Latents))
+	return int(max(1, m.Concat.Latents))
 }
 
 // beside joins latents and the mask's channels; what is not given is 0.
 func (m Model) beside(latents []Latent, mask []float32, size tensor.Shape) *Latent {
 	out := &Latent{Shape: size.Clone()}
-	out.Shape[1] = m.Beside.Channels
+	out.Shape[1] = m.Concat.Channels
 	one := len(latents[0].Values)
 	cells := one / int(m.Latent.Channels)
-	if behind := int(m.Beside.Channels) - m.latentsBeside()*int(m.Latent.Channels); m.Beside.Mask != nil && mask == nil {
+	if behind := int(m.Concat.Channels) - m.latentsBeside()*int(m.Latent.Channels); m.Concat.Mask != nil && mask == nil {
 		mask = make([]float32, behind*cells)
 	}
 	for i := range m.latentsBeside() {
 		last := i == m.latentsBeside()-1
-		before := m.Beside.Cells && !m.Beside.Behind
+		before := m.Concat.LatentMask && !m.Concat.MaskLast
 		if last && before {
 			out.Values = append(out.Values, mask...)
 		}
@@ -100,7 +100,7 @@ func (m Model) beside(latents []Latent, mask []float32, size tensor.Shape) *Late
 
 // readNamed reads the inputs that a file has by their names.
 func (m Model) readNamed(f *safetensors.File, words map[string]int64) (out []Input, err error) {
-	for _, g := range m.Given {
+	for _, g := range m.VisualInputs {
 		t, ok := f.Lookup(g.Name)
 		if !ok {
 			continue
@@ -129,7 +129,7 @@ func (m Model) readNamed(f *safetensors.File, words map[string]int64) (out []Inp
 // givenShape is what an input must be for a request of this size, with as many pictures
 // or videos as it has.
 func (m Model) givenShape(v graph.Value, s tensor.Shape, words map[string]int64) (tensor.Shape, error) {
-	told, err := m.graph.Words(map[string]tensor.Shape{v.Name: s})
+	told, err := m.graph.InferRequest(map[string]tensor.Shape{v.Name: s})
 	if err != nil {
 		return nil, err
 	}
@@ -143,7 +143,7 @@ func (m Model) givenShape(v graph.Value, s tensor.Shape, words map[string]int64)
 }
 
 // normalise maps the latents that an input's channels begin with to the model's space.
-func (m Model) normalise(v graph.Value, g arch.Given, in Input) {
+func (m Model) normalise(v graph.Value, g arch.VisualInput, in Input) {
 	if g.Latents == 0 {
 		return
 	}
@@ -159,7 +159,7 @@ func (m Model) normalise(v graph.Value, g arch.Given, in Input) {
 	for i := range items {
 		from := i * in.Shape[axis] * rest
 		for range g.Latents {
-			m.Latent.In(1, in.Values[from:from+m.Latent.Channels*rest])
+			m.Latent.FromVAE(1, in.Values[from:from+m.Latent.Channels*rest])
 			from += m.Latent.Channels * rest
 		}
 	}
@@ -174,19 +174,19 @@ func (m Model) complete(g *Given, words map[string]int64) error {
 		}
 		shapes[in.Name] = in.Shape
 	}
-	for _, given := range m.Given {
+	for _, given := range m.VisualInputs {
 		v, _ := m.input(given.Name)
 		if shapes[given.Name] != nil {
 			continue
 		}
-		told, err := m.graph.Words(shapes)
+		told, err := m.graph.InferRequest(shapes)
 		if err != nil {
 			return err
 		}
 		maps.Copy(told, words)
 		want, err := m.shapeOf(v, told)
 		switch {
-		case err != nil || !slices.Contains(want, 0) && given.Usual == 0:
+		case err != nil || !slices.Contains(want, 0) && given.Default == 0:
 			return fmt.Errorf("%s takes %s; give --input FILE with a tensor of that name", m.Variant, given.Name)
 		case slices.Contains(want, 0):
 			continue
@@ -195,7 +195,7 @@ func (m Model) complete(g *Given, words map[string]int64) error {
 		if err != nil {
 			return err
 		}
-		g.Inputs = append(g.Inputs, Input{given.Name, want, slices.Repeat([]float32{given.Usual}, int(n))})
+		g.Inputs = append(g.Inputs, Input{given.Name, want, slices.Repeat([]float32{given.Default}, int(n))})
 	}
 	return nil
 }
@@ -206,7 +206,7 @@ func (g Given) words(m Model) map[string]int64 {
 	for _, in := range g.Inputs {
 		shapes[in.Name] = in.Shape
 	}
-	words, err := m.graph.Words(shapes)
+	words, err := m.graph.InferRequest(shapes)
 	if err != nil {
 		return nil // they were read by the same graph
 	}

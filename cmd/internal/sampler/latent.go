@@ -46,14 +46,14 @@ func (m Model) readLatent(f *safetensors.File) (l Latent, err error) {
 	case !ok:
 		return l, fmt.Errorf("tensor %s is missing; ComfyUI's SaveLatent and `distorch run --save-latent` write it", name)
 	case len(t.Shape) != len(m.Latent.Shape(1, 1, 1)) || t.Shape[0] != 1 || t.Shape[1] != channels || t.Size == 0:
-		return l, fmt.Errorf("tensor %s is %v: must be %s", name, t.Shape, m.Latent.Form())
+		return l, fmt.Errorf("tensor %s is %v: must be %s", name, t.Shape, m.Latent.ShapeFormula())
 	case t.Size > maxLatent:
 		return l, fmt.Errorf("tensor %s has %v, and the limit is %v", name, t.Size, maxLatent)
 	}
 	if l.Values, l.Shape, err = f.Float32s(name); err != nil {
 		return l, err
 	}
-	m.Latent.In(1, l.Values)
+	m.Latent.FromVAE(1, l.Values)
 	return l, nil
 }
 
@@ -72,12 +72,12 @@ func (m Model) readBeside(f *safetensors.File, size tensor.Shape, masked bool) (
 	}
 	const name = "mask"
 	want := tensor.Shape{1, 1, h * pixels, w * pixels}
-	if m.Beside.Cells {
+	if m.Concat.LatentMask {
 		want = size.Clone()
 		want[1] = 1
 	}
 	t, ok := f.Lookup(name)
-	switch masked = masked && m.Beside.Mask != nil; {
+	switch masked = masked && m.Concat.Mask != nil; {
 	case !masked && ok:
 		return l, nil, fmt.Errorf("%s takes no mask, but the file has one; remove it", m.Variant)
 	case !masked:
@@ -91,7 +91,7 @@ func (m Model) readBeside(f *safetensors.File, size tensor.Shape, masked bool) (
 	if err != nil {
 		return l, nil, err
 	}
-	return l, m.Beside.Mask(mask, 1, int(h), int(w)), nil
+	return l, m.Concat.Mask(mask, 1, int(h), int(w)), nil
 }
 
 // Sides are the height and width of a latent, in cells.

@@ -69,8 +69,8 @@ func (r Request) Shape() tensor.Shape { return r.Model.Latent.Shape(r.Width, r.H
 // Shapes are Shape and those of the latents that are sampled together with it.
 func (r Request) Shapes() []tensor.Shape {
 	all := []tensor.Shape{r.Shape()}
-	if r.Model.Together != nil {
-		all = append(all, r.Model.Together(max(1, r.Frames))...)
+	if r.Model.JointLatents != nil {
+		all = append(all, r.Model.JointLatents(max(1, r.Frames))...)
 	}
 	return all
 }
@@ -122,7 +122,7 @@ func (r Request) dims(t Text) map[string]int64 {
 		}
 	}
 	for k, s := range r.Shapes()[1:] {
-		told, err := r.Model.graph.Words(map[string]tensor.Shape{latentName(k + 1): s})
+		told, err := r.Model.graph.InferRequest(map[string]tensor.Shape{latentName(k + 1): s})
 		if err == nil { // otherwise the endpoint says what is wrong
 			maps.Copy(words, told)
 		}
@@ -132,7 +132,7 @@ func (r Request) dims(t Text) map[string]int64 {
 		words[fmt.Sprintf("ref%d_height", i)] = h * r.Model.Latent.Pixels
 		words[fmt.Sprintf("ref%d_width", i)] = w * r.Model.Latent.Pixels
 		if i < len(t.Slots) {
-			words[arch.TextBehind(i)] = t.Tokens() - t.Slots[i]
+			words[arch.TextAfterParam(i)] = t.Tokens() - t.Slots[i]
 		}
 	}
 	if method, _ := r.Model.References.Method(r.RefMethod); method != 0 && len(r.References) > 0 { // Valid reports the error
@@ -178,9 +178,9 @@ func (r Request) Valid() error {
 		return fmt.Errorf("guidance %g is not a number", r.Guidance)
 	case !(math.Abs(r.Shift) <= MaxShift):
 		return fmt.Errorf("shift %g is not between -%d and %[2]d", r.Shift, MaxShift)
-	case r.Model.Beside.Channels > 0 && r.Given.Beside == nil:
+	case r.Model.Concat.Channels > 0 && r.Given.Beside == nil:
 		return fmt.Errorf("%s needs an input image; give --input FILE", r.Model.Variant)
-	case r.Model.Beside.Channels == 0 && r.Given.Beside != nil:
+	case r.Model.Concat.Channels == 0 && r.Given.Beside != nil:
 		return fmt.Errorf("%s takes no input latent; remove latent_tensor from the --input files", r.Model.Variant)
 	case len(r.References) > 0 && methodErr != nil:
 		return methodErr

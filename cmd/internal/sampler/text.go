@@ -91,7 +91,7 @@ const negativePrefix = "negative."
 // text are the inputs that text encoders give: all that have no other source.
 func (m Model) text() (out []graph.Value) {
 	for _, v := range m.graph.Inputs {
-		if v.PerStep || m.Step.Takes(v.Name) || slices.ContainsFunc(m.Given, func(g arch.Given) bool { return g.Name == v.Name }) {
+		if v.PerStep || m.Step.Takes(v.Name) || slices.ContainsFunc(m.VisualInputs, func(g arch.VisualInput) bool { return g.Name == v.Name }) {
 			continue
 		}
 		switch name, _, _ := strings.Cut(v.Name, "."); name {
@@ -204,7 +204,7 @@ func (m Model) readText(f *safetensors.File, prefix string) (t Text, err error) 
 			return t, err
 		}
 	}
-	if _, ok := f.Lookup(prefix + slotsName); ok && m.Choice(arch.TextBehind(0)) {
+	if _, ok := f.Lookup(prefix + slotsName); ok && m.Choice(arch.TextAfterParam(0)) {
 		t.Slots, err = readSlots(f, prefix+slotsName, t.Tokens())
 	}
 	return t, err

@@ -43,7 +43,7 @@ func forecastStage(st *pb.Stage) placement.Stage {
 	f := st.GetForecast()
 	out := placement.Stage{
 		Name: st.NodeName, Device: st.Device, Ring: int(st.Ring), Blocks: int(st.Blocks), First: int(st.FirstBlock),
-		Compute: f.GetComputeSeconds(), Expansion: f.GetExpandSeconds(), Stream: f.GetStreamSeconds(), Stall: f.GetStallSeconds(), Hop: f.GetHopSeconds(),
+		Compute: f.GetComputeSeconds(), DequantiseSeconds: f.GetExpandSeconds(), Stream: f.GetStreamSeconds(), Stall: f.GetStallSeconds(), Hop: f.GetHopSeconds(),
 	}
 	if devices := DevicesOf(st); len(devices) > 1 {
 		for _, m := range devices {

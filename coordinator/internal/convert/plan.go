@@ -34,7 +34,7 @@ func PlanToProto(p *reconcile.Plan) *pb.Plan {
 	if len(p.Stages) > 0 {
 		f, c := p.Forecast, p.Certificate
 		out.Forecast = &pb.Forecast{
-			StepSeconds: f.Step, PairSeconds: f.Pair, ComputeSeconds: f.Compute, ExpandSeconds: f.Expand,
+			StepSeconds: f.Step, PairSeconds: f.Pair, ComputeSeconds: f.Compute, ExpandSeconds: f.Dequantise,
 			HopSeconds: f.Hop, WaitingSeconds: f.Waiting, LoadSeconds: f.Load, SwitchSeconds: f.Switch, ForwardSeconds: f.Forward,
 		}
 		if s := p.Speedup; s != nil {
@@ -73,7 +73,7 @@ func PlanToProto(p *reconcile.Plan) *pb.Plan {
 func stageToProto(s *reconcile.Stage) *pb.Stage {
 	out := &pb.Stage{
 		Pipeline: uint32(s.Pipeline), FirstBlock: uint32(s.First), Blocks: uint32(s.Blocks), Head: s.Head, Tail: s.Tail,
-		Storage: s.Storage, Compute: s.Compute, NumericsClass: s.Class, Aside: s.Aside, RamCopy: s.RAMCopy, RetainedBytes: s.Retained, UncopiedBytes: s.Uncopied, Split: s.Split, Exchange: s.Exchange, HeadGroups: uint32(s.HeadGroups), Kv: s.KV, Sums: s.Sums, Alike: len(s.Members) > 1 && s.Split != store.SplitWeights && !placement.SharedRows(s.Class),
+		Storage: s.Storage, Compute: s.Compute, NumericsClass: s.Class, Aside: s.Aside, RamCopy: s.RAMCopy, RetainedBytes: s.Retained, UncopiedBytes: s.Uncopied, Split: s.Split, Exchange: s.Exchange, HeadGroups: uint32(s.HeadGroups), Kv: s.KV, Sums: s.Sums, Alike: len(s.Members) > 1 && s.Split != store.SplitWeights && !placement.IsSeqParallelClass(s.Class),
 	}
 	for _, r := range s.Ranks {
 		out.Ranks = append(out.Ranks, &pb.Rank{Device: r.Device, Share: r.Share, PeakBytes: r.PeakBytes})

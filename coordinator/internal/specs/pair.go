@@ -36,7 +36,7 @@ func PairByFileName(all []naming.Model, record func(id string) *pb.ModelRecord, 
 			if m.ID == id || !like || len(m.Paths) == 0 || !slices.ContainsFunc(names(m), func(n string) bool { return strings.ToLower(n) == e.Other(name) }) {
 				continue
 			}
-			if e.Which(name) == 0 {
+			if e.ForFile(name) == 0 {
 				return id, m.ID
 			}
 			return m.ID, id
@@ -60,7 +60,7 @@ func Experts(r *pb.ModelRecord) *arch.Experts {
 func RoleByFileName(st *store.State, e *arch.Experts, id string) int {
 	for _, m := range modelfiles.List(st) {
 		for _, path := range append([]string{m.Name}, m.Paths...) {
-			if i := e.Which(path); m.ID == id && i >= 0 {
+			if i := e.ForFile(path); m.ID == id && i >= 0 {
 				return i
 			}
 		}
@@ -79,7 +79,7 @@ func LoRAsOfModel(all []*pb.LoRA, e *arch.Experts, model int) (out []*pb.LoRA) {
 		name, suffix := arch.CutExpert(l.GetName())
 		meant := slices.Index(e.Words[:], strings.TrimPrefix(suffix, "@"))
 		if suffix == "" {
-			meant = e.Meant(name, names)
+			meant = e.ForLoRA(name, names)
 		}
 		if meant < 0 || meant == model {
 			l = proto.CloneOf(l)

@@ -122,11 +122,11 @@ func IsSame(before, asked, spec *pb.DeploymentSpec) bool {
 func Objective(r *pb.ModelRecord, spec *pb.DeploymentSpec) string {
 	o, err := placement.ParseObjective(spec.GetObjective())
 	if err == nil && o != (placement.Objective{}) {
-		return o.Word()
+		return o.Format()
 	}
 	p, err := ParamsFor(r, spec.GetCausal())
 	if err != nil || spec.GetRecorded() != nil && spec.Recorded.Part != reconcile.PartDiffusion {
-		return placement.Objective{}.Word() // no known family, or another part of its checkpoint
+		return placement.Objective{}.Format() // no known family, or another part of its checkpoint
 	}
 	names := []string{r.GetName()}
 	for _, l := range spec.GetLoras() {
@@ -135,7 +135,7 @@ func Objective(r *pb.ModelRecord, spec *pb.DeploymentSpec) string {
 	if families.Branches(p, names...) > 1 {
 		return string(placement.ObjectivePair)
 	}
-	return placement.Objective{}.Word()
+	return placement.Objective{}.Format()
 }
 
 // CompleteWorkload fills in the dimensions that a spec's workload leaves to the model's family.

@@ -174,7 +174,7 @@ func (c *Config) setInitialLatent(t *pb.Tensor) (err error) {
 		return err
 	}
 	c.initialFrames = int(t.Shape[2])
-	c.model.Latent.In(1, c.initial)
+	c.model.Latent.FromVAE(1, c.initial)
 	return nil
 }
 

@@ -74,8 +74,8 @@ func TestPublishedModels(t *testing.T) {
 			if !reflect.DeepEqual(m, p.Params.Build(arch.Options{})) {
 				t.Error("the original was modified")
 			}
-			if coded.LeastOpSet() != graph.StateOpSet || m.OpSet >= graph.StateOpSet || m.StateBits() != 0 {
-				t.Errorf("op set %d when coded, %d otherwise", coded.LeastOpSet(), m.OpSet)
+			if coded.MinOpSet() != graph.StateOpSet || m.OpSet >= graph.StateOpSet || m.StateBits() != 0 {
+				t.Errorf("op set %d when coded, %d otherwise", coded.MinOpSet(), m.OpSet)
 			}
 			if !maps.EqualFunc(coded.Weights(), m.Weights(), tensor.Shape.Equal) {
 				t.Error("the weights differ")

@@ -48,7 +48,7 @@ func twoLayers(t *testing.T, rows int64) *graph.Segment {
 	layer := func(i graph.ValueID) graph.Node {
 		return graph.Node{Op: graph.OpLinear, In: []graph.ValueID{i}, Out: []graph.ValueID{i + 1}, Weights: []graph.WeightID{graph.WeightID(i)}}
 	}
-	s, err := graph.Alone("layers", &graph.Graph{
+	s, err := graph.SpecialiseGraph("layers", &graph.Graph{
 		Values: []graph.Value{value("x", 64), value("a", 256), value("b", 64)}, Inputs: []graph.ValueID{0}, Outputs: []graph.ValueID{2},
 		Weights: []graph.Weight{{Name: "a", Shape: tensor.Shape{256, 64}}, {Name: "b", Shape: tensor.Shape{64, 256}}},
 		Nodes:   []graph.Node{layer(0), layer(1)},
@@ -106,7 +106,7 @@ func TestTemporariesOfAttention(t *testing.T) {
 	value := func(name string) graph.Value {
 		return graph.Value{Name: name, Kind: graph.Compute, Shape: []graph.Expr{graph.Int(1), graph.Int(16), graph.Int(2), graph.Int(64)}}
 	}
-	s, err := graph.Alone("attention", &graph.Graph{
+	s, err := graph.SpecialiseGraph("attention", &graph.Graph{
 		Values: []graph.Value{value("q"), value("k"), value("v"), value("o")}, Inputs: []graph.ValueID{0, 1, 2}, Outputs: []graph.ValueID{3},
 		Nodes: []graph.Node{{Op: graph.OpAttention, In: []graph.ValueID{0, 1, 2}, Out: []graph.ValueID{3}, Attrs: graph.Attrs{Scale: 1}}},
 	}, nil, tensor.BF16)

@@ -76,7 +76,7 @@ func operandBytes(s *graph.Segment, st *graph.Step, set kernels.Set) (n tensor.B
 		return s.Values[id].Bytes / tensor.Bytes(s.Values[id].DType.Size()) * 17 / 16
 	}
 	switch {
-	case st.View || st.Left:
+	case st.View || st.Skipped:
 		return 0, false
 	case st.Kernel != "":
 		if x := &s.Values[st.In[0]]; !x.IsContiguous() {

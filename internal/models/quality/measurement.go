@@ -80,7 +80,7 @@ func (m *Measurement) Add(label string, step *int, r compare.Result) {
 	m.Points = append(m.Points, Point{
 		Label: label, Step: step, Values: r.Values, Differing: r.Differing, Identical: r.EqualBits,
 		MaxError: finite(r.MaxError), Relative: finite(r.Relative), PSNR: finite(r.PSNR), SSIM: finite(r.SSIM),
-		NotFinite: max(r.A.NaN+r.A.Inf, r.B.NaN+r.B.Inf), OneSided: r.Unlike,
+		NotFinite: max(r.A.NaN+r.A.Inf, r.B.NaN+r.B.Inf), OneSided: r.NonFiniteMismatches,
 	})
 }
 

@@ -122,8 +122,8 @@ const smallFraction = 8
 // Numbered modules that are not small begin a block. Modules before the first of them are the head,
 // and those after the last are the tail. It returns nil if there is no such module.
 func (x *grouping) parts() (of map[*group]int, names []string) {
-	least := x.typicalBytes() / smallFraction
-	isBlock := func(m *group) bool { return m.isNumbered && m.bytes >= least }
+	minimum := x.typicalBytes() / smallFraction
+	isBlock := func(m *group) bool { return m.isNumbered && m.bytes >= minimum }
 	count := 0
 	for _, m := range x.order {
 		if isBlock(m) {

@@ -96,10 +96,10 @@ func (c *cutter) choose(waiting []int, part int) (chosen, rest []int, err error)
 	}
 	for _, chain := range c.chains(optional) {
 		best := 0
-		var growth, least tensor.Bytes
+		var growth, minimum tensor.Bytes
 		for k, i := range chain {
-			if growth += c.assign(i); growth < least {
-				best, least = k+1, growth
+			if growth += c.assign(i); growth < minimum {
+				best, minimum = k+1, growth
 			}
 		}
 		for _, i := range chain[best:] {

@@ -342,10 +342,10 @@ func (b *tableBuilder) measure(headroom float64) error {
 
 // activation returns the elements of the smaller side of the product with the most FLOPs.
 func (g *Graph) activation() (elements int64) {
-	most := 0.0
+	maximum := 0.0
 	for _, nd := range g.nodes {
-		if o, flops := &g.ops[nd.op], g.work(nd.op).linear; flops > most && len(o.out) > 0 {
-			most, elements = flops, min(g.values[o.in[0]].layout.elements, g.values[o.out[0]].layout.elements)
+		if o, flops := &g.ops[nd.op], g.work(nd.op).linear; flops > maximum && len(o.out) > 0 {
+			maximum, elements = flops, min(g.values[o.in[0]].layout.elements, g.values[o.out[0]].layout.elements)
 		}
 	}
 	return elements

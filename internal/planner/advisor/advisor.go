@@ -80,7 +80,7 @@ func (a Advisor) Answer(q Question) (*Answer, error) {
 	if err = cmp.Or(in.budget.Err(), err); err != nil {
 		return nil, err
 	}
-	if in.budget.Cuts() > 0 && !q.Stream { // A stream's plan has a note.
+	if in.budget.Truncations() > 0 && !q.Stream { // A stream's plan has a note.
 		parts := []string{planner.CutComparisons}
 		if out.Plan != nil {
 			parts = append(parts, out.Plan.CutShort...)
@@ -247,7 +247,7 @@ func (s *scenario) resolveRequest() error {
 // question returns the question that the scenario's command asks the planner.
 func (s *scenario) question() planner.Question {
 	c := placement.Constraints{Fit: placement.FitFallback, Numerics: placement.NumericsStable}
-	c.Cut(placement.SplitAuto)
+	c.SetSplit(placement.SplitAuto)
 	source := &planner.Offline{
 		Model: s.model, Cluster: s.hardware.Cluster, Constraints: c, NoteNumerics: true, Budget: s.budget,
 		Arithmetic: arithmetic.Settings{Precision: kernels.Precision(s.q.Precision)},
@@ -282,7 +282,7 @@ func (s *scenario) command() string {
 			clusterFileName, quoteArgument(s.modelFlag), stored, s.tables.Workload, s.q.Steps)
 	}
 	return fmt.Sprintf("distorch plan --cluster %s --model %s%s --precision %s --numerics stable --workload %s --steps %d --objective %s",
-		clusterFileName, quoteArgument(s.modelFlag), stored, s.q.Precision, s.tables.Workload, s.q.Steps, s.objective.Word())
+		clusterFileName, quoteArgument(s.modelFlag), stored, s.q.Precision, s.tables.Workload, s.q.Steps, s.objective.Format())
 }
 
 var plainArgument = regexp.MustCompile(`^[\w./-]+$`)

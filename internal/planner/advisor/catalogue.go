@@ -223,7 +223,7 @@ func gpuChoices() (out []GPUChoice) {
 		if e.Kind != placement.KindGPU || e.Memory == 0 {
 			continue
 		}
-		g := GPUChoice{ID: e.Name, Label: shortTitle(e.Title), Group: others, Memory: int64(e.Memory), Bandwidth: e.Memrate}
+		g := GPUChoice{ID: e.Name, Label: shortTitle(e.Title), Group: others, Memory: int64(e.Memory), Bandwidth: e.MemoryBandwidth}
 		for _, p := range e.Peaks {
 			g.TFLOPs = max(g.TFLOPs, p.FLOPs/1e12)
 		}

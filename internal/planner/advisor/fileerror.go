@@ -30,11 +30,11 @@ func explainFileError(err error) error {
 	var isInvalid, isIncomplete bool
 	var mistaken error
 	if e, ok := errors.AsType[*safetensors.FormatError](err); ok {
-		isInvalid, mistaken = true, e.Mistaken
+		isInvalid, mistaken = true, e.WrongFormat
 		isIncomplete = slices.Contains([]safetensors.Reason{safetensors.EmptyFile, safetensors.HeaderTruncated, safetensors.OffsetsOutside}, e.Reason)
 	}
 	if e, ok := errors.AsType[*gguf.FormatError](err); ok {
-		isInvalid, mistaken = true, e.Mistaken
+		isInvalid, mistaken = true, e.WrongFormat
 		isIncomplete = slices.Contains([]gguf.Reason{gguf.EmptyFile, gguf.HeaderTruncated, gguf.OffsetOutside}, e.Reason)
 	}
 	const notAModel = "It is not a safetensors or GGUF model."

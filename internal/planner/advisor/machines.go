@@ -270,7 +270,7 @@ func customEntry(g GPU) (e catalogue.Entry, err error) {
 	}
 	flops := g.TFLOPs * 1e12
 	return catalogue.Entry{
-		Title: name, Kind: placement.KindGPU, Tier: catalogue.Desktop, Memory: placement.Bytes(g.Memory), Memrate: g.Bandwidth,
+		Title: name, Kind: placement.KindGPU, Tier: catalogue.Desktop, Memory: placement.Bytes(g.Memory), MemoryBandwidth: g.Bandwidth,
 		Peaks: []catalogue.Peak{{DType: "bf16", FLOPs: flops}, {DType: "f16", FLOPs: flops}, {DType: "f32", FLOPs: flops / 2}},
 		PCIe:  catalogue.Slot{Generation: 4, Lanes: 16},
 	}, nil

@@ -32,7 +32,7 @@ func answerStream(s *scenario, out *Answer) (err error) {
 	source := streamplan.Offline{Model: s.model, Decoder: s.decoder, Tables: s.tables, Cluster: s.hardware.Cluster, Budget: s.budget}
 	out.Stream, err = source.Compare(s.q.Steps, false)
 	switch {
-	case placement.Infeasible(err):
+	case placement.IsInfeasible(err):
 		out.Headline = "The stream does not fit on these machines."
 		out.Troubles = append(out.Troubles, Trouble{"error", capitalise(err.Error()) + ".", "Choose a smaller window or size, or add a GPU with more memory."})
 	case err != nil:

@@ -79,8 +79,8 @@ func TestKernelsFollowTheGPUAndTheFormat(t *testing.T) {
 	} {
 		s := flux(t, pcs(c.gpu), c.stored, c.precision).Stages[0]
 		class := strings.Replace(s.Class, "/bf16", "", 1)
-		if !strings.HasSuffix(class, "90"+c.class) || c.dequantises != (s.Expansion > 0) {
-			t.Errorf("%s, %s, %s: class %s and %g s of dequantisation; want the suffix %q", c.gpu, c.stored, c.precision, s.Class, s.Expansion, c.class)
+		if !strings.HasSuffix(class, "90"+c.class) || c.dequantises != (s.DequantiseSeconds > 0) {
+			t.Errorf("%s, %s, %s: class %s and %g s of dequantisation; want the suffix %q", c.gpu, c.stored, c.precision, s.Class, s.DequantiseSeconds, c.class)
 		}
 	}
 }
@@ -89,13 +89,13 @@ func TestKernelsFollowTheGPUAndTheFormat(t *testing.T) {
 func TestDequantisationCostsByFormat(t *testing.T) {
 	for stored, bytes := range map[string]float64{"fp8": 7, "q8_0": 21, "q4_k": 24, "nvfp4": 40, "int8_convrot": 65} {
 		want := 11.83e9 * bytes / (0.85 * 936e9)
-		if got := flux(t, pcs("rtx3090"), stored, kernels.Exact).Stages[0].Expansion; !near(got, want, 0.01) {
+		if got := flux(t, pcs("rtx3090"), stored, kernels.Exact).Stages[0].DequantiseSeconds; !near(got, want, 0.01) {
 			t.Errorf("%s: %.3f s of dequantisation, want %.3f s", stored, got, want)
 		}
 	}
 	file := pcs("rtx3090, expansion: 100GB/s, expansion_by_format: {packed: 10GB/s}")
 	for stored, want := range map[string]float64{"q8_0": 2 * 11.83 / 100, "q4_k": 2 * 11.83 / 10} {
-		if got := flux(t, file, stored, kernels.Exact).Stages[0].Expansion; !near(got, want, 0.01) {
+		if got := flux(t, file, stored, kernels.Exact).Stages[0].DequantiseSeconds; !near(got, want, 0.01) {
 			t.Errorf("%s with given rates: %.3f s of dequantisation, want %.3f s", stored, got, want)
 		}
 	}
@@ -106,7 +106,7 @@ func TestComputeInt8HasItsOwnRate(t *testing.T) {
 		return answer(t, question(t, pcs(gpu), "flux1-dev", "int8_convrot", arithmetic.Settings{Int8: true}))
 	}
 	unfused, given, bf16 := plan("rtx3090"), plan("rtx3090, compute_int8: 200TFLOP/s"), flux(t, pcs("rtx3090"), "bf16", kernels.Exact)
-	if unfused.Stages[0].Expansion != 0 || !(given.StepSeconds < bf16.StepSeconds && bf16.StepSeconds < unfused.StepSeconds) {
+	if unfused.Stages[0].DequantiseSeconds != 0 || !(given.StepSeconds < bf16.StepSeconds && bf16.StepSeconds < unfused.StepSeconds) {
 		t.Errorf("steps take %g s at a given rate, %g s in bf16 and %g s at the catalogue's rate; want this order", given.StepSeconds, bf16.StepSeconds, unfused.StepSeconds)
 	}
 }

@@ -132,7 +132,7 @@ func (b Baseline) comfyUISeconds(g gpu) float64 {
 		if isUnfusedFP8 || strings.HasPrefix(f.stored, "q") || strings.HasPrefix(f.stored, "iq") || f.stored == "mxfp4" {
 			return dequantiseRate(g.Device, c, f)
 		}
-		return max(g.KernelRates[string(kernels.Dequantise)], g.Memory, g.Expansion)
+		return max(g.KernelRates[string(kernels.Dequantise)], g.Memory, g.DequantiseRate)
 	})
 	g.Overlap = false
 	like := b.Work.choose(g.Device, kernels.ComfyUI, nil) // the nearest arithmetic that distorch has measured
@@ -176,7 +176,7 @@ func (b Baseline) transferSeconds(g gpu, growth float64) float64 {
 	if weights <= free {
 		return 0
 	}
-	if free -= offloadBuffers * growth * float64(block); free < 0 || g.InRAM || g.HostToDevice == 0 {
+	if free -= offloadBuffers * growth * float64(block); free < 0 || g.UnifiedMemory || g.HostToDevice == 0 {
 		return math.Inf(1)
 	}
 	fromRAM := min(weights-free, float64(g.node.RAM))

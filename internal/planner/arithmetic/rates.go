@@ -19,8 +19,8 @@ const normShare = 1.5
 // Apply returns a device with the rates that it has for this work in an arithmetic. Its reference rates and its
 // KernelRates must be those of the work's dtype. A kernel without a rate counts as the reference.
 func (w Work) Apply(d placement.Device, c linear.Choice) placement.Device {
-	d.Expansion = w.expansionRate(d, c)
-	d.InCodes = w.Model.Quantised && len(c.Kernels) > 0 && !c.Int8 && w.dequantiseSeconds(c, func(format) float64 { return 1 }) == 0
+	d.DequantiseRate = w.expansionRate(d, c)
+	d.MultipliesQuantised = w.Model.Quantised && len(c.Kernels) > 0 && !c.Int8 && w.dequantiseSeconds(c, func(format) float64 { return 1 }) == 0
 	d.Kernels, d.Rates = c.Kernels.String(), slices.Clone(d.Rates)
 	for i := range d.Rates {
 		if r := &d.Rates[i]; r.DType == w.DType {
@@ -66,8 +66,8 @@ func (w Work) linearRate(d placement.Device, c linear.Choice, reference float64)
 // Weights that need no dequantisation are only copied.
 func (w Work) expansionRate(d placement.Device, c linear.Choice) float64 {
 	weights, _ := w.total()
-	if weights == 0 || d.Expansion == 0 || d.Dequantise == (kernels.FormatRates{}) && len(c.Kernels) == 0 {
-		return d.Expansion
+	if weights == 0 || d.DequantiseRate == 0 || d.Dequantise == (kernels.FormatRates{}) && len(c.Kernels) == 0 {
+		return d.DequantiseRate
 	}
 	seconds := 0.0
 	for _, f := range w.formats {
@@ -75,9 +75,9 @@ func (w Work) expansionRate(d placement.Device, c linear.Choice) float64 {
 		case f.kind() != "" && !f.staysInCodes(c):
 			seconds += f.weights / dequantiseRate(d, c, f)
 		case d.Kind == placement.KindGPU:
-			seconds += f.weights / max(d.Expansion, d.Memory)
+			seconds += f.weights / max(d.DequantiseRate, d.Memory)
 		default: // a CPU reorders the weights
-			seconds += f.weights / d.Expansion
+			seconds += f.weights / d.DequantiseRate
 		}
 	}
 	return weights / seconds
@@ -85,7 +85,7 @@ func (w Work) expansionRate(d placement.Device, c linear.Choice) float64 {
 
 // dequantiseRate returns the rate of dequantising a format, in output bytes per second.
 func dequantiseRate(d placement.Device, c linear.Choice, f format) float64 {
-	return cmp.Or(kernelRate(d, c, kernels.Dequantise), d.Dequantise.Of(f.kind()), d.Expansion)
+	return cmp.Or(kernelRate(d, c, kernels.Dequantise), d.Dequantise.Of(f.kind()), d.DequantiseRate)
 }
 
 // dequantiseSeconds returns the time of dequantising all weights that do not stay in codes.
@@ -105,7 +105,7 @@ func Slowed(d placement.Device, factor float64) placement.Device {
 		d.Rates[i].Linear /= factor
 		d.Rates[i].Attention /= factor
 	}
-	d.Memory, d.Expansion, d.Dequantise = d.Memory/factor, d.Expansion/factor, d.Dequantise.Times(1/factor)
+	d.Memory, d.DequantiseRate, d.Dequantise = d.Memory/factor, d.DequantiseRate/factor, d.Dequantise.Times(1/factor)
 	return d
 }
 
@@ -129,7 +129,7 @@ func KernelRates(trials kernels.Trials, dtype placement.DType, chosen kernels.Se
 
 // trials returns the trial results that a device's rates imply.
 func (w Work) trials(d placement.Device) (trials kernels.Trials) {
-	reference := map[kernels.Role]float64{kernels.Norm: d.Memory, kernels.Dequantise: d.Expansion}
+	reference := map[kernels.Role]float64{kernels.Norm: d.Memory, kernels.Dequantise: d.DequantiseRate}
 	products := 0.0
 	for _, r := range d.Rates {
 		if r.DType == w.DType {

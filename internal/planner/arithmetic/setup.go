@@ -147,9 +147,9 @@ func (s Setup) Table(m placement.Model) placement.Model {
 func withoutDequantising(m placement.Model) placement.Model {
 	m.Runs = slices.Clone(m.Runs)
 	for i := range m.Runs {
-		m.Runs[i].Block.Staging, m.Runs[i].Block.Expansion = 0, 0
+		m.Runs[i].Block.Staging, m.Runs[i].Block.DequantiseBytes = 0, 0
 	}
-	m.Head.Staging, m.Head.Expansion, m.Tail.Staging, m.Tail.Expansion = 0, 0, 0, 0
+	m.Head.Staging, m.Head.DequantiseBytes, m.Tail.Staging, m.Tail.DequantiseBytes = 0, 0, 0, 0
 	return m
 }
 

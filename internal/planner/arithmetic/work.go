@@ -115,7 +115,7 @@ func UniformWork(m placement.Model) Work {
 		f.role = w.Model.Products[0]
 	}
 	for _, r := range m.Runs {
-		f.weights += float64(r.Count) * float64(cmp.Or(r.Block.Expansion, r.Block.Weights)) / w.elementBytes()
+		f.weights += float64(r.Count) * float64(cmp.Or(r.Block.DequantiseBytes, r.Block.Weights)) / w.elementBytes()
 		f.flops += float64(r.Count) * r.Block.Linear
 	}
 	w.formats = []format{f}

@@ -207,8 +207,8 @@ func (m *Model) addParallelism(table *placement.Model, p *graph.Program) {
 	}
 	for i := range table.Runs {
 		r := &table.Runs[i]
-		r.Block.Collective = placement.Bytes(blocktable.Reduces(p.Runs[i])) * r.Boundary
-		query, keyValue := p.Runs[i].Attended()
+		r.Block.Collective = placement.Bytes(blocktable.AllReduceCount(p.Runs[i])) * r.Boundary
+		query, keyValue := p.Runs[i].AttentionBytes()
 		r.Block.Query, r.Block.KeyValue = placement.Bytes(query), placement.Bytes(keyValue)
 	}
 }

@@ -93,7 +93,7 @@ func (s sampling) explainRefusal(p placement.Problem, err error) *Estimate {
 	}
 	var largest placement.Bytes
 	for _, n := range p.Nodes {
-		if slices.ContainsFunc(refusal.Barred, func(u placement.Unused) bool { return u.Node == n.ID }) {
+		if slices.ContainsFunc(refusal.Unusable, func(u placement.Unused) bool { return u.Node == n.ID }) {
 			continue
 		}
 		hasGPU := slices.ContainsFunc(n.Devices, isGPU)

@@ -52,7 +52,7 @@ func (q Question) forecastDirect(samplings []sampling, device workflow.Device) *
 		return nil
 	}
 	h := host{node: node, device: d, measured: device, capacity: d.Allocatable + node.RAM}
-	if own, _ := devicename.Split(q.ComfyUI.Device); own == device.Node && isGPU(d) && !d.InRAM {
+	if own, _ := devicename.Split(q.ComfyUI.Device); own == device.Node && isGPU(d) && !d.UnifiedMemory {
 		h.capacity = d.Allocatable + q.ComfyUI.RAMBytes // The agent's limit does not apply to ComfyUI's child.
 	}
 	h.node.Disk = diskRate(machines, device.Node)
@@ -78,8 +78,8 @@ func (c ComfyUI) findHost(machines []placement.Node) host {
 	}
 	h.node.RAM = c.RAMBytes - cluster.RAMReserve(c.RAMBytes)
 	h.node.Disk = diskRate(machines, name)
-	if !isGPU(h.device) || h.device.InRAM {
-		h.device.Allocatable, h.device.InRAM = c.RAMBytes, true
+	if !isGPU(h.device) || h.device.UnifiedMemory {
+		h.device.Allocatable, h.device.UnifiedMemory = c.RAMBytes, true
 		h.capacity = c.RAMBytes
 		return h
 	}
@@ -164,6 +164,6 @@ func (h host) stepSeconds(s sampling) float64 {
 	if _, hasRate := d.ComputeSeconds(b.Stored); !hasRate {
 		d, b.Correction = arithmetic.WithRatesFor(h.device, dtype), nil
 	}
-	d.Allocatable, d.Reserve, d.InRAM = h.device.Allocatable, h.device.Reserve, h.device.InRAM
+	d.Allocatable, d.Reserve, d.UnifiedMemory = h.device.Allocatable, h.device.Reserve, h.device.UnifiedMemory
 	return b.StepSeconds(h.node, d, s.Forwards)
 }

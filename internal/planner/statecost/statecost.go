@@ -47,7 +47,7 @@ func Apply(m *placement.Model, p *graph.Program, batch int) {
 func bytesPerBit(s *graph.Segment) (n placement.Bytes) {
 	const wordBytes = 4
 	for i := range s.Steps {
-		if st := &s.Steps[i]; st.Op == graph.OpStateDecode && !st.Left {
+		if st := &s.Steps[i]; st.Op == graph.OpStateDecode && !st.Skipped {
 			codes, width := s.Values[st.In[0]].Shape, s.Values[st.In[1]].Shape[2]
 			n += placement.Bytes(codes[0] * codes[1] * wordBytes * (graph.StateTileWords(width, 3) - graph.StateTileWords(width, 2)))
 		}

@@ -42,7 +42,7 @@ func (p *Plan) chunkSeconds(part Part, forwards int) float64 {
 	for _, d := range p.Decoder.placed.Plan.Stages {
 		for _, s := range plan.Stages {
 			if s.Node == d.Node && s.Device == d.Device {
-				seconds += d.Compute + d.Expansion + d.Stall
+				seconds += d.Compute + d.DequantiseSeconds + d.Stall
 			}
 		}
 	}
@@ -60,7 +60,7 @@ func (part Part) firstChunkSeconds() float64 {
 			return all * float64(s.Blocks) / float64(m.Blocks())
 		}
 		// A stage is never faster than the transfers of its offloaded blocks.
-		forward -= min(seconds(m.Caches.Reading), max(0, s.Compute+s.Expansion+s.Stall-s.Stream))
+		forward -= min(seconds(m.Caches.Reading), max(0, s.Compute+s.DequantiseSeconds+s.Stall-s.Stream))
 		prompt += seconds(m.Caches.Prompt)
 	}
 	return float64(float64(part.Steps)*forward) + prompt

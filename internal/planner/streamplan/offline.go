@@ -47,7 +47,7 @@ func (s Offline) Compare(steps int, hasStandby bool) (*Report, error) {
 	if err = cmp.Or(s.Budget.Err(), err); err != nil {
 		return nil, err
 	}
-	if s.Budget.Cuts() > 0 {
+	if s.Budget.Truncations() > 0 {
 		r.Ordinary.Notes = append(r.Ordinary.Notes, planner.DescribeCuts([]string{planner.CutPlan}))
 	}
 	return r, nil

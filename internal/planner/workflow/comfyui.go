@@ -41,7 +41,7 @@ func (c *ComfyUI) Add(role Role, m placement.Model, seconds float64) bool {
 	dequantised := 0.0
 	for _, r := range m.Runs {
 		part.Scratch, part.Staging = max(part.Scratch, r.Block.Scratch), max(part.Staging, r.Block.Staging/minMatricesPerLayer)
-		dequantised += float64(r.Count) * float64(r.Block.Expansion)
+		dequantised += float64(r.Count) * float64(r.Block.DequantiseBytes)
 	}
 	if seconds == 0 {
 		compute, hasRate := c.GPU.ComputeSeconds(m)
@@ -106,7 +106,7 @@ func (c ComfyUI) loadSeconds(parts []LocalPart, agentBytes placement.Bytes, isFl
 	}
 	bytes := streamed + reloadedBytes(weights, limits)
 	seconds := c.copySeconds(bytes)
-	if disk := cmp.Or(c.Node.Disk, c.Node.Load); disk > 0 && !c.GPU.InRAM {
+	if disk := cmp.Or(c.Node.Disk, c.Node.Load); disk > 0 && !c.GPU.UnifiedMemory {
 		seconds = max(seconds, min(bytes, total-float64(c.Node.RAM))/disk)
 	}
 	return seconds

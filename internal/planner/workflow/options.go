@@ -133,8 +133,8 @@ func (c Cluster) part(role Role, m placement.Model) Part {
 		for k := range n.Devices {
 			d := &n.Devices[k]
 			if _, plain, found := find(c.Machines, Device{n.Label(), d.ID}); found {
-				d.Rates, d.Memory, d.InCodes = plain.Rates, plain.Memory, false
-				d.Expansion = encoderDequantiseRate(plain, plain.KernelRates[string(kernels.Dequantise)] > 0)
+				d.Rates, d.Memory, d.MultipliesQuantised = plain.Rates, plain.Memory, false
+				d.DequantiseRate = encoderDequantiseRate(plain, plain.KernelRates[string(kernels.Dequantise)] > 0)
 			}
 		}
 	}
@@ -238,7 +238,7 @@ func NewOption(plan *placement.Plan) Option {
 	}
 	for _, s := range plan.Stages {
 		o.Class = cmp.Or(o.Class, s.Class)
-		busy := forwards * (s.Compute + s.Expansion + s.Stall)
+		busy := forwards * (s.Compute + s.DequantiseSeconds + s.Stall)
 		if len(s.Members) > 0 { // they also wait for each other
 			busy, o.IsGroup = o.Call-o.Transfer, len(plan.Stages) == 1
 		}

@@ -124,7 +124,7 @@ func (c companions) encoderTable(r Request) placement.Model {
 		}
 		state := tokens * e.width * f32Bytes
 		m.Runs = append(m.Runs, placement.Run{Name: e.title, Count: e.layers, Boundary: state, Block: placement.Cost{
-			Weights: stored * e.layerParameters, Staging: f32Bytes * e.layerParameters, Expansion: dequantised * e.layerParameters,
+			Weights: stored * e.layerParameters, Staging: f32Bytes * e.layerParameters, DequantiseBytes: dequantised * e.layerParameters,
 			Elementwise: cast * e.layerParameters, Linear: 2 * float64(tokens*e.layerParameters), Attention: 4 * float64(tokens*tokens*e.width),
 			Scratch: 2*state + 3*tokens*e.hidden*f32Bytes, // the state and its norm; the MLP's gate, input and product
 		}})

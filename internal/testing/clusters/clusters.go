@@ -59,7 +59,7 @@ const gigabit = 1.18e8 // bytes/s of payload
 func (c card) device(i int, free float64) placement.Device {
 	return placement.Device{
 		ID: fmt.Sprintf("cuda:%d", i), Kind: placement.KindGPU, Model: c.name, Allocatable: placement.Bytes(c.memory * free * 1e9),
-		Memory: c.bandwidth * 1e9, Expansion: c.bandwidth * 5e8, Overlap: true, HostToDevice: c.host * 1e9, Peer: c.peer * 1e9,
+		Memory: c.bandwidth * 1e9, DequantiseRate: c.bandwidth * 5e8, Overlap: true, HostToDevice: c.host * 1e9, Peer: c.peer * 1e9,
 		Rates: []placement.Rate{{DType: "bf16", Linear: c.linear * 1e12, Attention: c.attend * 1e12}},
 	}
 }

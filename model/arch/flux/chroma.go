@@ -57,7 +57,7 @@ func (Chroma) Markers() []string {
 
 // Claims reports whether the tensors include the modulation network.
 func (Chroma) Claims(own map[string]arch.Tensor) bool {
-	return arch.Has(own, approximate)
+	return arch.HasPrefix(own, approximate)
 }
 
 // Recognise reads the hyper-parameters from shapes and checks every tensor against
@@ -156,7 +156,7 @@ func (f ChromaModel) Traits() arch.Traits {
 	m := f.flux()
 	m.Guidance = true
 	t := m.Traits()
-	t.Unguided, t.Unread = true, []string{"y", arch.ReferenceLatents, "ref_latents_method"}
+	t.Unguided, t.IgnoredInputs = true, []string{"y", arch.ReferenceLatents, "ref_latents_method"}
 	t.Companions = arch.Companions{Type: "chroma", Encoders: []string{"t5xxl"}, VAE: "ae"}
 	t.UNetConfig = map[string]int64{
 		"hidden_size": f.Hidden, "num_heads": f.Heads, "context_in_dim": f.Context, "out_dim": f.Hidden, "hidden_dim": f.Inner, "n_layers": f.Layers,

@@ -15,7 +15,7 @@ func underDiffusersNames(own map[string]arch.Tensor) bool {
 	if !has(own, "x_embedder.weight", "x_embedder.bias") {
 		return false
 	}
-	return arch.Has(own, "single_transformer_blocks.")
+	return arch.HasPrefix(own, "single_transformer_blocks.")
 }
 
 // diffusers returns the source of every weight in a file with diffusers' names.

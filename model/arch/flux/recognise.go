@@ -70,7 +70,7 @@ func (family Family) Recognise(file arch.File) (*arch.Recognised, error) {
 // differently (comfy/model_detection.py).
 func refuseRelatives(file arch.File) error {
 	const longCatText = 3584
-	if s := file.Tensors["txt_in.weight"].Shape; len(s) == 2 && s[1] == longCatText && !arch.Has(file.Tensors, "vector_in.") {
+	if s := file.Tensors["txt_in.weight"].Shape; len(s) == 2 && s[1] == longCatText && !arch.HasPrefix(file.Tensors, "vector_in.") {
 		return arch.Unsupported("variant", "this is LongCat-Image; %s runs", title)
 	}
 	return arch.RefuseRelatives(file.Tensors, [][2]string{

@@ -22,7 +22,7 @@ func TestRefusesWeightsThatCannotBeRead(t *testing.T) {
 		refusal quantised.Refusal
 		kind    error
 	}{
-		{quantised.Refusal{Sound: true, Message: "NF4: use another file"}, arch.ErrNotSupported},
+		{quantised.Refusal{Unsupported: true, Message: "NF4: use another file"}, arch.ErrNotSupported},
 		{quantised.Refusal{Message: "the scale is NaN"}, arch.ErrMalformed},
 	} {
 		tensors := published(fluxDev(), tensor.BF16)
@@ -78,7 +78,7 @@ func TestPartsOfWeightsStoredInTheirOwnWays(t *testing.T) {
 			tensors[p] = c.stored[i]
 			from := p
 			if c.copied {
-				from = quantised.As(c.as, p)
+				from = quantised.CopyName(c.as, p)
 			}
 			want.Slices = append(want.Slices, arch.Slice{Tensor: from, Rows: 3072})
 		}
@@ -100,7 +100,7 @@ func TestPartsOfWeightsStoredInTheirOwnWays(t *testing.T) {
 
 // SVDQuant's older folders have the blocks in a file of their own.
 func TestQuantisedBlocksAloneAreNamed(t *testing.T) {
-	why := &quantised.Refusal{Sound: true, Message: "SVDQuant"}
+	why := &quantised.Refusal{Unsupported: true, Message: "SVDQuant"}
 	_, err := families.Recognise(map[string]arch.Tensor{
 		"single_transformer_blocks.0.mlp_fc1.qweight": {DType: tensor.I8, Shape: tensor.Shape{8, 8}, Form: quantised.Form{Refused: why}},
 	}, nil)

@@ -18,7 +18,7 @@ func (f Model) Traits() arch.Traits {
 		Heads:  f.Heads,
 		Shift:  1.15,
 		Levels: sampling.ExponentialLevels,
-		Beside: arch.Beside{Channels: f.Concat},
+		Concat: arch.ConcatInput{Channels: f.Concat},
 
 		AnyPooled: true,
 
@@ -32,12 +32,12 @@ func (f Model) Traits() arch.Traits {
 		t.Levels = func(float64) *sampling.Levels { return sampling.DiscreteFlowLevels(1, 1) }
 	}
 	if f.Concat > f.Channels {
-		t.Beside.Mask = sampling.FluxMaskChannels
+		t.Concat.Mask = sampling.FluxMaskChannels
 	}
 	if n := f.references(); n > 0 {
 		t.References = arch.References{
-			Most: n, Methods: []string{RefOffset: "offset", RefIndex: "index", RefUXO: "uxo"},
-			Other: "offset", Unsupported: []string{"index_timestep_zero"},
+			Max: n, Methods: []string{RefOffset: "offset", RefIndex: "index", RefUXO: "uxo"},
+			Fallback: "offset", Unsupported: []string{"index_timestep_zero"},
 		}
 	}
 	return t

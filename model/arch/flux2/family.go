@@ -60,13 +60,13 @@ func (Family) Published() []arch.Published {
 // ModelSamplingFlux at mu 2.02 (ComfyUI comfy/supported_models.py).
 func (f Model) Traits() arch.Traits {
 	return arch.Traits{
-		Latent:     arch.Latent{Channels: f.Channels, Scale: 1, Pixels: pixels},
-		Heads:      f.Heads,
-		Shift:      2.02,
-		Levels:     sampling.ExponentialLevels,
-		References: arch.References{Most: refs, Methods: methods(), Other: "offset", Unsupported: []string{"index_timestep_zero"}},
-		Unread:     []string{"y"},
-		Companions: arch.Companions{Type: "flux2", Encoders: []string{f.encoder()}, VAE: "flux2"},
+		Latent:        arch.Latent{Channels: f.Channels, Scale: 1, Pixels: pixels},
+		Heads:         f.Heads,
+		Shift:         2.02,
+		Levels:        sampling.ExponentialLevels,
+		References:    arch.References{Max: refs, Methods: methods(), Fallback: "offset", Unsupported: []string{"index_timestep_zero"}},
+		IgnoredInputs: []string{"y"},
+		Companions:    arch.Companions{Type: "flux2", Encoders: []string{f.encoder()}, VAE: "flux2"},
 	}
 }
 

@@ -66,8 +66,8 @@ func (f Model) shared() parts {
 	rope := func(name string, r graph.Recipe) graph.Constant {
 		return graph.Constant{Name: name, Recipe: r, Theta: theta, Axes: f.Axes, Shape: layers.Shape(tokens, graph.Int(f.headSize()/2)), Positions: positions}
 	}
-	p.x, p.timestep = layers.Given("x", b, graph.Int(f.Channels), graph.D("h"), graph.D("w")), layers.Given("timestep", b)
-	p.context, p.guidance = layers.Given("context", b, graph.D("S_txt"), graph.Int(f.Context)), layers.Given("guidance", b)
+	p.x, p.timestep = layers.ModelInput("x", b, graph.Int(f.Channels), graph.D("h"), graph.D("w")), layers.ModelInput("timestep", b)
+	p.context, p.guidance = layers.ModelInput("context", b, graph.D("S_txt"), graph.Int(f.Context)), layers.ModelInput("guidance", b)
 	p.img, p.txt, p.joint = layers.Inner("img", b, graph.D("S_img"), d), layers.Inner("txt", b, graph.D("S_txt"), d), layers.Inner("joint", b, tokens, d)
 	p.modImg, p.modTxt = layers.Inner("mod_img", b, graph.Int(6*f.Hidden)), layers.Inner("mod_txt", b, graph.Int(6*f.Hidden))
 	p.modSingle, p.vec = layers.Inner("mod_single", b, graph.Int(3*f.Hidden)), layers.Inner("vec", b, d)

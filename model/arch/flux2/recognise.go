@@ -17,7 +17,7 @@ func (Family) Markers() []string {
 // Claims reports whether the shared modulation exists. It matches a prefix, because a quantised layer has other
 // tensors.
 func (Family) Claims(own map[string]arch.Tensor) bool {
-	return arch.Has(own, "double_stream_modulation_img.")
+	return arch.HasPrefix(own, "double_stream_modulation_img.")
 }
 
 // Recognise reads the hyper-parameters from shapes and checks every tensor

@@ -42,7 +42,7 @@ func (Family) Params(values map[string]string) (arch.Params, error) {
 
 // Smallest returns a base model with one block of each kind.
 func (Family) Smallest() arch.Params {
-	return Model{Channels: 128, Hidden: 64, Heads: 2, MLP: 192, Context: 64, Own: 1, Joint: 1, Axes: []int64{8, 8, 8, 8}}
+	return Model{Channels: 128, Hidden: 64, Heads: 2, MLP: 192, Context: 64, Separate: 1, Joint: 1, Axes: []int64{8, 8, 8, 8}}
 }
 
 // Published returns klein and the base model that it was distilled from.
@@ -51,7 +51,7 @@ func (Family) Published() []arch.Published {
 		return arch.Published{
 			Name: name, Title: title, Source: "diffusers transformer_flux3.py", Branches: branches,
 			Params: Model{
-				Channels: 128, Hidden: 3072, Heads: 24, MLP: 9216, Context: 20480, Own: 5, Joint: 28,
+				Channels: 128, Hidden: 3072, Heads: 24, MLP: 9216, Context: 20480, Separate: 5, Joint: 28,
 				Axes: []int64{32, 32, 32, 32}, Distilled: distilled,
 			},
 			Workload: map[string]int64{"width": 1024, "height": 1024, "text_tokens": 160},
@@ -65,14 +65,14 @@ func (Family) Published() []arch.Published {
 func (f Model) Traits() arch.Traits {
 	t := arch.Traits{
 		Latent:     arch.Latent{Channels: f.Channels, Scale: 1, Pixels: pixels},
-		Step:       arch.Stepwise{Inputs: aimed},
+		Step:       arch.StepInputs{Inputs: withTarget},
 		Heads:      f.Heads,
 		Shift:      1.936,
 		Levels:     sampling.ExponentialLevels,
-		References: arch.References{Most: refs, Methods: []string{"index"}},
+		References: arch.References{Max: refs, Methods: []string{"index"}},
 	}
 	if f.Distilled {
-		t.Step.Given = []string{sigmasName}
+		t.Step.Names = []string{sigmasName}
 	}
 	return t
 }
@@ -82,9 +82,9 @@ const (
 	targetName = "target"
 )
 
-// aimed replaces the sampler's schedule with the noise level that this step goes to, which a distilled model
+// withTarget replaces the sampler's schedule with the noise level that this step goes to, which a distilled model
 // needs. That level follows the one nearest to the first sample's timestep.
-func aimed(given map[string]arch.Input) (map[string]arch.Input, error) {
+func withTarget(given map[string]arch.Input) (map[string]arch.Input, error) {
 	sigmas, ok := given[sigmasName]
 	if !ok {
 		return given, nil
@@ -112,10 +112,10 @@ func (f Model) Widen(weight string, to tensor.Shape) (arch.Params, error) {
 
 // Check validates hyper-parameters from an untrusted source.
 func (f Model) Check() error {
-	beyond := func(most int64, ns ...int64) bool {
-		return slices.ContainsFunc(ns, func(n int64) bool { return n < 1 || n > most })
+	beyond := func(maximum int64, ns ...int64) bool {
+		return slices.ContainsFunc(ns, func(n int64) bool { return n < 1 || n > maximum })
 	}
-	if beyond(arch.MaxWidth, f.Channels, f.Hidden, f.Heads, f.MLP, f.Context) || beyond(arch.MaxBlocks, f.Own, f.Joint) || f.Hidden%f.Heads != 0 {
+	if beyond(arch.MaxWidth, f.Channels, f.Hidden, f.Heads, f.MLP, f.Context) || beyond(arch.MaxBlocks, f.Separate, f.Joint) || f.Hidden%f.Heads != 0 {
 		return errors.New("its widths, heads or numbers of blocks are of no model")
 	}
 	return nil

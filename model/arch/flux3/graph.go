@@ -25,7 +25,7 @@ type Model struct {
 	Heads     int64   `json:"heads"`        //
 	MLP       int64   `json:"mlp"`          // width of the feed-forward layers, after the gate
 	Context   int64   `json:"context"`      // width of the text features
-	Own       int64   `json:"own_blocks"`   // separate blocks for each of image, references and text
+	Separate  int64   `json:"own_blocks"`   // separate blocks for each of image, references and text
 	Joint     int64   `json:"joint_blocks"` // blocks over all tokens
 	Axes      []int64 `json:"axes_dim"`     // RoPE dimensions of time, row, column, index; they add up to the head size
 	Distilled bool    `json:"distilled"`
@@ -66,8 +66,8 @@ type parts struct {
 func (f Model) shared() parts {
 	b, d := graph.D("B"), graph.Int(f.Hidden)
 	p := parts{
-		Model: f, x: layers.Given("x", b, graph.Int(f.Channels), graph.D("h"), graph.D("w")), timestep: layers.Given("timestep", b),
-		target: layers.Given(targetName, graph.Int(1)), context: layers.Given("context", b, graph.D("S_txt"), graph.Int(f.Context)),
+		Model: f, x: layers.ModelInput("x", b, graph.Int(f.Channels), graph.D("h"), graph.D("w")), timestep: layers.ModelInput("timestep", b),
+		target: layers.ModelInput(targetName, graph.Int(1)), context: layers.ModelInput("context", b, graph.D("S_txt"), graph.Int(f.Context)),
 		stream: layers.Inner("stream", b, graph.D("S"), d), time: layers.Inner("time", b, d), freqs: layers.Frequencies(),
 	}
 	p.target.PerStep = true
@@ -88,7 +88,7 @@ func (f Model) shared() parts {
 	positions := []graph.Positions{picture(graph.D("h"), graph.D("w"), 0)}
 	for k := range refs {
 		h, w := layers.RefDim(k, "h"), layers.RefDim(k, "w")
-		p.refs = append(p.refs, layers.Given(fmt.Sprintf("ref.%d", k), b, graph.Int(f.Channels), h, w))
+		p.refs = append(p.refs, layers.ModelInput(fmt.Sprintf("ref.%d", k), b, graph.Int(f.Channels), h, w))
 		positions = append(positions, picture(h, w, int64(k)+1))
 	}
 	positions = append(positions, graph.Positions{Grid: layers.Shape(graph.D("S_txt")), Axes: []int{-1, -1, -1, 0}})
@@ -128,7 +128,7 @@ func (f Model) Build(arch.Options) *graph.Model {
 		Travel:    []graph.Value{p.time},
 		Head:      p.head(),
 		Runs: []graph.Run{
-			{Name: "own_blocks", Count: f.Own, Block: p.ownBlock()},
+			{Name: "own_blocks", Count: f.Separate, Block: p.ownBlock()},
 			{Name: "single_blocks", Count: f.Joint, Entry: p.join(), Block: p.jointBlock(), State: []graph.Value{p.stream}},
 		},
 		Tail: p.tail(),

@@ -18,7 +18,7 @@ func (Family) Markers() []string {
 
 // Claims reports whether there are text-only blocks.
 func (Family) Claims(own map[string]arch.Tensor) bool {
-	return arch.Has(own, "txt_mode_blocks.")
+	return arch.HasPrefix(own, "txt_mode_blocks.")
 }
 
 // Recognise reads the hyper-parameters from shapes and checks every tensor
@@ -108,7 +108,7 @@ func (family Family) model(file arch.File, n names) (f Model, err error) {
 	}
 	f.Heads = f.Hidden / head
 	_, f.Distilled = file.Tensors[n.target]
-	if f.Own, err = file.Blocks(family, n.own); err != nil {
+	if f.Separate, err = file.Blocks(family, n.own); err != nil {
 		return f, err
 	}
 	if f.Joint, err = file.Blocks(family, n.joint); err != nil {
@@ -162,7 +162,7 @@ func (f Model) diffusers() map[string]arch.Source {
 		if kind != "txt" {
 			add("emb_in."+kind+".weight", part("x_embedders."+kind, d))
 		}
-		for i := range f.Own {
+		for i := range f.Separate {
 			own, from := fmt.Sprintf("content_mode_blocks.%s.%d", kind, i), fmt.Sprintf("mode_blocks.%s.%d", kind, i)
 			if kind == "txt" {
 				own = fmt.Sprintf("txt_mode_blocks.%d", i)

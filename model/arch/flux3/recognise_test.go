@@ -112,7 +112,7 @@ func TestRefusals(t *testing.T) {
 
 // A distilled model is told the noise level behind the step's own.
 func TestTarget(t *testing.T) {
-	step := families.Stepwise("flux3")
+	step := families.StepInputs("flux3")
 	if !step.Takes("sample_sigmas") {
 		t.Fatal("the family does not take the noise levels of a run")
 	}

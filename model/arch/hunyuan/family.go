@@ -72,7 +72,7 @@ func (f Model) Traits() arch.Traits {
 		Heads:      f.Heads,
 		Shift:      7,
 		Levels:     func(shift float64) *sampling.Levels { return sampling.DiscreteFlowLevels(shift, 1000) },
-		Beside:     arch.Beside{Channels: f.Concat},
+		Concat:     arch.ConcatInput{Channels: f.Concat},
 		Unpadded:   true,
 		AnyPooled:  true,
 		Companions: arch.Companions{Type: "hunyuan_video", Encoders: []string{"clip_l", "llava_llama3"}, VAE: "hunyuan_video", Rate: 24},
@@ -80,10 +80,10 @@ func (f Model) Traits() arch.Traits {
 		UNetConfig: map[string]int64{"num_heads": f.Heads, "vec_in_dim": f.Vector},
 	}
 	if f.Concat == channelsBeside {
-		t.Beside.Mask, t.Beside.Cells, t.Beside.Behind = given, true, true
+		t.Concat.Mask, t.Concat.LatentMask, t.Concat.MaskLast = given, true, true
 	}
 	if f.refs() > 0 {
-		t.References = arch.References{Most: f.refs(), Methods: []string{"index"}, Other: "index"}
+		t.References = arch.References{Max: f.refs(), Methods: []string{"index"}, Fallback: "index"}
 	}
 	return t
 }

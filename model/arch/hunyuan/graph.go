@@ -91,10 +91,10 @@ func (f Model) shared() parts {
 		}
 	}
 	return parts{
-		Model: f, x: layers.Given("x", b, graph.Int(f.Channels), t, h, w), timestep: layers.Given("timestep", b), first: layers.Given("guiding_frame_index", guided()),
-		context: layers.Given("context", b, graph.D("S_txt"), graph.Int(f.Context)), padding: layers.Given("context_padding", b, graph.D("S_pad"), graph.Int(f.Context)),
-		y: layers.Given("y", b, graph.Int(f.Vector)), guidance: layers.Given("guidance", b), concat: layers.Given("concat", b, graph.Int(f.Concat), t, h, w),
-		ref: layers.Given("ref.0", b, graph.Int(f.Channels), graph.Int(1), cells(layers.RefDim(0, "H2")), cells(layers.RefDim(0, "W2"))),
+		Model: f, x: layers.ModelInput("x", b, graph.Int(f.Channels), t, h, w), timestep: layers.ModelInput("timestep", b), first: layers.ModelInput("guiding_frame_index", guided()),
+		context: layers.ModelInput("context", b, graph.D("S_txt"), graph.Int(f.Context)), padding: layers.ModelInput("context_padding", b, graph.D("S_pad"), graph.Int(f.Context)),
+		y: layers.ModelInput("y", b, graph.Int(f.Vector)), guidance: layers.ModelInput("guidance", b), concat: layers.ModelInput("concat", b, graph.Int(f.Concat), t, h, w),
+		ref: layers.ModelInput("ref.0", b, graph.Int(f.Channels), graph.Int(1), cells(layers.RefDim(0, "H2")), cells(layers.RefDim(0, "W2"))),
 		img: layers.Inner("img", b, graph.D("S_img"), d), txt: layers.Inner("txt", b, graph.D("S_txt"), d), joint: layers.Inner("joint", b, s, d), vec: layers.Inner("vec", times(), d),
 		cos: rope("rope.cos", graph.RopeCos), sin: rope("rope.sin", graph.RopeSin), freqs: layers.Frequencies(),
 		firstRows: graph.Constant{

@@ -105,7 +105,7 @@ func (family Family) model(file arch.File, n names) (f Model, err error) {
 	if f.Double, err = file.Blocks(family, n.double); err != nil {
 		return f, err
 	}
-	if arch.Has(file.Tensors, n.single) {
+	if arch.HasPrefix(file.Tensors, n.single) {
 		if f.Single, err = file.Blocks(family, n.single); err != nil {
 			return f, err
 		}

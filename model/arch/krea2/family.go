@@ -69,7 +69,7 @@ func (f Model) Traits() arch.Traits {
 		Heads:      f.Heads,
 		Shift:      1.15,
 		Levels:     sampling.ExponentialLevels,
-		References: arch.References{Most: refs, Methods: methods(), Asked: true, Other: "index"},
+		References: arch.References{Max: refs, Methods: methods(), NeedsMethod: true, Fallback: "index"},
 		Companions: arch.Companions{Type: "krea2", Encoders: []string{"qwen3vl"}, VAE: "qwen_image"},
 		UNetConfig: map[string]int64{"heads": f.Heads, "kvheads": f.KVHeads, "txtheads": f.TextHeads, "txtkvheads": f.TextKVHeads},
 	}
@@ -82,8 +82,8 @@ func (f Model) Widen(weight string, to tensor.Shape) (arch.Params, error) {
 
 // Check validates hyper-parameters from an untrusted source.
 func (f Model) Check() error {
-	beyond := func(most int64, ns ...int64) bool {
-		return slices.ContainsFunc(ns, func(n int64) bool { return n < 1 || n > most })
+	beyond := func(maximum int64, ns ...int64) bool {
+		return slices.ContainsFunc(ns, func(n int64) bool { return n < 1 || n > maximum })
 	}
 	if beyond(arch.WAN21Channels, f.Channels) || beyond(arch.MaxWidth, f.Hidden, f.Heads, f.KVHeads, f.MLP, f.Layers, f.Text, f.TextHeads, f.TextKVHeads, f.TextMLP) ||
 		beyond(arch.MaxBlocks, f.Blocks, f.LayerBlocks, f.TextBlocks) ||

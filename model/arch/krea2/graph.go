@@ -96,16 +96,16 @@ func (f Model) shared() parts {
 		return graph.Constant{Name: name, Recipe: r, Theta: theta, Axes: []int64{size - 2*side, side, side}, Shape: layers.Shape(tokens, graph.Int(size/2)), Positions: positions}
 	}
 	latent := func(name string, h, w graph.Expr) graph.Value {
-		return layers.Given(name, b, graph.Int(f.Channels), graph.Int(1), h, w)
+		return layers.ModelInput(name, b, graph.Int(f.Channels), graph.Int(1), h, w)
 	}
 	one := layers.Shape(graph.Int(1))
 	p := parts{
-		Model: f, x: latent("x", graph.D("h"), graph.D("w")), timestep: layers.Given("timestep", b), context: layers.Given("context", b, graph.D("S_txt"), graph.Int(f.Layers*f.Text)),
+		Model: f, x: latent("x", graph.D("h"), graph.D("w")), timestep: layers.ModelInput("timestep", b), context: layers.ModelInput("context", b, graph.D("S_txt"), graph.Int(f.Layers*f.Text)),
 		stream: layers.Inner("stream", b, tokens, graph.Int(f.Hidden)), mod: layers.Inner("mod", layers.Levels(), graph.Int(tables*f.Hidden)), time: layers.Inner("time", b, graph.Int(f.Hidden)),
 		cos: rope("rope.cos", graph.RopeCos), sin: rope("rope.sin", graph.RopeSin), freqs: layers.Frequencies(),
 		first: graph.Constant{Name: "first", Recipe: graph.Numbers, Shape: one, Positions: []graph.Positions{{Grid: one, Axes: []int{-1}}}},
 	}
-	p.requests, p.left = layers.OfLevels(refNoise())
+	p.requests, p.left = layers.LevelConstants(refNoise())
 	for k := range refs {
 		p.refs = append(p.refs, latent(fmt.Sprintf("ref.%d", k), layers.RefDim(k, "h"), layers.RefDim(k, "w")))
 	}
@@ -157,15 +157,15 @@ func (f Model) Build(arch.Options) *graph.Model {
 func (p parts) head() graph.Graph {
 	b := &layers.Builder{}
 	x, timestep, context := b.Input(p.x), b.Input(p.timestep), b.Input(p.context)
-	tokens := []layers.Val{b.StillPatches(p.x.Name, patch, graph.D("S_x"), x)}
+	tokens := []layers.Val{b.ImagePatches(p.x.Name, patch, graph.D("S_x"), x)}
 	for k, r := range p.refs {
-		tokens = append(tokens, b.StillPatches(r.Name, patch, layers.RefTokens(k), b.Input(r)))
+		tokens = append(tokens, b.ImagePatches(r.Name, patch, layers.RefTokens(k), b.Input(r)))
 	}
 	img := b.Linear("img", "first", p.Hidden, p.Channels*patch*patch, b.Concat("tokens", 1, graph.D("S_img"), tokens...))
 	b.Tap("first", graph.TapAsIs, img)
 	stream := b.Concat("stream", 1, graph.D("S"), p.text(b, context), img)
 
-	levels := b.LevelsOf(timestep, b.Constant(p.requests), b.Constant(p.left))
+	levels := b.ExpandLevels(timestep, b.Constant(p.requests), b.Constant(p.left))
 	time := b.Linear("time.wide", "tmlp.0", p.Hidden, embedding, b.Sinusoid("time_embedding", timeScale, levels, b.Constant(p.freqs)))
 	time = b.Linear("time.all", "tmlp.2", p.Hidden, p.Hidden, b.Like(graph.OpGELUTanh, graph.Attrs{}, "time.gelu", time))
 	mod := b.Linear("mod", "tproj.1", tables*p.Hidden, p.Hidden, b.Like(graph.OpGELUTanh, graph.Attrs{}, "mod.gelu", time))
@@ -280,20 +280,20 @@ func (p parts) block() graph.Graph {
 
 // modulated computes norm(x)·(1+scale)+shift. first is the index of the scale chunk.
 func (p parts) modulated(b *layers.Builder, name string, x layers.Val, mods [][]layers.Val, first int) layers.Val {
-	parts := b.Apart(name+".of", own(), norm(b, name, "blocks.{i}."+name, p.Hidden, x))
+	parts := b.SplitRefs(name+".of", own(), norm(b, name, "blocks.{i}."+name, p.Hidden, x))
 	for i, m := range mods {
 		parts[i] = b.Like(graph.OpModulate, graph.Attrs{}, fmt.Sprintf("%s.%d", name, i), parts[i], m[first+scale], m[first+shift])
 	}
-	return b.Together(name+".modulated", graph.D("S"), parts)
+	return b.JoinRefs(name+".modulated", graph.D("S"), parts)
 }
 
 // gated computes x + gate·y. chunk is the index of the gate.
 func (p parts) gated(b *layers.Builder, name string, x, y layers.Val, mods [][]layers.Val, chunk int) layers.Val {
-	xs, ys := b.Apart(name+".to", own(), x), b.Apart(name+".of", own(), y)
+	xs, ys := b.SplitRefs(name+".to", own(), x), b.SplitRefs(name+".of", own(), y)
 	for i, m := range mods {
 		xs[i] = b.Like(graph.OpGatedAdd, graph.Attrs{}, fmt.Sprintf("%s.%d", name, i), xs[i], m[chunk], ys[i])
 	}
-	return b.Together(name, graph.D("S"), xs)
+	return b.JoinRefs(name, graph.D("S"), xs)
 }
 
 // tail projects the image's tokens back to the latent.

@@ -18,7 +18,7 @@ func (Family) Markers() []string {
 
 // Claims reports whether there are blocks that merge the text encoder's layers.
 func (Family) Claims(own map[string]arch.Tensor) bool {
-	return arch.Has(own, "txtfusion.") || arch.Has(own, "text_fusion.")
+	return arch.HasPrefix(own, "txtfusion.") || arch.HasPrefix(own, "text_fusion.")
 }
 
 // Recognise reads the hyper-parameters from shapes and checks every tensor

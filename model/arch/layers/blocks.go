@@ -35,8 +35,8 @@ func (b *Builder) Sinusoid(name string, factor float64, v, freqs Val) Val {
 	return e
 }
 
-// Same returns a vector constant that is filled with n. Its length is the product of the extents.
-func Same(name string, n int64, extents ...graph.Expr) graph.Constant {
+// Filled returns a vector constant that is filled with n. Its length is the product of the extents.
+func Filled(name string, n int64, extents ...graph.Expr) graph.Constant {
 	return graph.Constant{
 		Name: name, Recipe: graph.Numbers, Shape: Shape(graph.Product(extents...)),
 		Positions: []graph.Positions{{Grid: extents, Axes: []int{-1}, Start: Shape(graph.Int(n))}},

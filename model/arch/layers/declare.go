@@ -5,8 +5,8 @@ package layers
 
 import "github.com/distorch/distorch/model/graph"
 
-// Given declares an input of the model, which arrives as float32.
-func Given(name string, shape ...graph.Expr) graph.Value {
+// ModelInput declares an input of the model, which arrives as float32.
+func ModelInput(name string, shape ...graph.Expr) graph.Value {
 	return graph.Value{Name: name, Shape: shape, Kind: graph.F32}
 }
 
@@ -28,6 +28,6 @@ func TextTokens() graph.Dim {
 
 // Finish gives a complete model the oldest operation set that can run it, and returns the model.
 func Finish(m *graph.Model) *graph.Model {
-	m.OpSet = m.LeastOpSet()
+	m.OpSet = m.MinOpSet()
 	return m
 }

@@ -31,8 +31,8 @@ func (b *Builder) Frames(name string, patch int64, video []graph.Expr, x Val) Va
 	return b.Node(graph.OpTranspose, graph.Attrs{Perm: []int{0, 2, 1, 3, 4}}, name, graph.Compute, video, b.Reshape(name+".frames", frames, x))
 }
 
-// StillPatches is like FramePatches, for a latent with a single frame, [B,C,1,h,w].
-func (b *Builder) StillPatches(name string, patch int64, n graph.Expr, x Val) Val {
+// ImagePatches is like FramePatches, for a latent with a single frame, [B,C,1,h,w].
+func (b *Builder) ImagePatches(name string, patch int64, n graph.Expr, x Val) Val {
 	s := b.Graph.Values[x].Shape
 	x = b.Reshape(name+".frame", Shape(s[0], s[1], s[3], s[4]), b.Cast(name+".cast", graph.Compute, x))
 	return b.Node(graph.OpPatchify, graph.Attrs{Patch: [2]int64{patch, patch}}, name+".tokens", graph.Compute, Shape(s[0], n, graph.Int(s[1].Value*patch*patch)), x)

@@ -38,10 +38,10 @@ func RefSizes(n int, patch, pixels int64) (dims []graph.Dim) {
 // RefCells declares the dimensions of n reference latents in which each cell is a token, and returns each one's
 // number of tokens.
 func RefCells(n int, pixels int64) (dims []graph.Dim, tokens []graph.Expr) {
-	const most = 256 // cells per side
+	const maximum = 256 // cells per side
 	for k := range n {
 		side := func(name, word string) graph.Dim {
-			return graph.Dim{Name: fmt.Sprintf("ref%d_%s", k, name), Max: most, Request: fmt.Sprintf("ref%d_%s", k, word), Unit: pixels}
+			return graph.Dim{Name: fmt.Sprintf("ref%d_%s", k, name), Max: maximum, Request: fmt.Sprintf("ref%d_%s", k, word), Unit: pixels}
 		}
 		dims = append(dims, side("h", "height"), side("w", "width"))
 		tokens = append(tokens, RefCellsOf(k))
@@ -89,9 +89,9 @@ func RefLevels() graph.Expr { return graph.Product(graph.D("B"), graph.D("refs")
 // Levels returns the number of all noise levels. Those of the references follow those of the requests.
 func Levels() graph.Expr { return graph.Sum(graph.D("B"), RefLevels()) }
 
-// OfLevels returns two constants with one number per noise level: the index of its request, and the factor on that
+// LevelConstants returns two constants with one number per noise level: the index of its request, and the factor on that
 // request's level. The factor is 1 for requests, and kept for references.
-func OfLevels(kept graph.Expr) (requests, left graph.Constant) {
+func LevelConstants(kept graph.Expr) (requests, left graph.Constant) {
 	level := func(name string, axis int, of, ofRefs graph.Expr) graph.Constant {
 		stretch := func(n, start graph.Expr) graph.Positions {
 			return graph.Positions{Grid: Shape(n), Axes: []int{axis}, Start: Shape(start)}
@@ -101,22 +101,22 @@ func OfLevels(kept graph.Expr) (requests, left graph.Constant) {
 	return level("request", 0, graph.Int(0), graph.Int(0)), level("kept", -1, graph.Int(1), kept)
 }
 
-// LevelsOf expands the noise levels v [B] to all Levels, with the constants from OfLevels.
-func (b *Builder) LevelsOf(v, requests, left Val) Val {
+// ExpandLevels expands the noise levels v [B] to all Levels, with the constants from LevelConstants.
+func (b *Builder) ExpandLevels(v, requests, left Val) Val {
 	all := b.Node(graph.OpTake, graph.Attrs{}, "levels.all", graph.F32, Shape(Levels()), requests, v)
 	return b.Like(graph.OpMul, graph.Attrs{}, "levels", all, left)
 }
 
-// Apart splits x [B,S,D] into its first own tokens and the reference tokens [RefLevels,S_ref,D], which are
+// SplitRefs splits x [B,S,D] into its first own tokens and the reference tokens [RefLevels,S_ref,D], which are
 // modulated separately. The second part is empty if there are no references.
-func (b *Builder) Apart(name string, own graph.Expr, x Val) []Val {
+func (b *Builder) SplitRefs(name string, own graph.Expr, x Val) []Val {
 	parts := b.Split(x, 1, []string{name + ".x", name + ".ref"}, own, graph.D("S_ref"))
 	width := b.Graph.Values[x].Shape[2]
 	return []Val{parts[0], b.Reshape(name+".refs", Shape(RefLevels(), graph.D("S_ref"), width), parts[1])}
 }
 
-// Together is the inverse of Apart. tokens is the total number of tokens.
-func (b *Builder) Together(name string, tokens graph.Expr, parts []Val) Val {
+// JoinRefs is the inverse of SplitRefs. tokens is the total number of tokens.
+func (b *Builder) JoinRefs(name string, tokens graph.Expr, parts []Val) Val {
 	width := b.Graph.Values[parts[0]].Shape[2]
 	return b.Concat(name, 1, tokens, parts[0], b.Reshape(name+".ref", Shape(graph.D("B"), graph.D("S_ref"), width), parts[1]))
 }

@@ -80,8 +80,8 @@ func (p *parts) block(c constants) graph.Graph {
 	w := p.weights(b)
 	for _, s := range []*walk{v, a} {
 		s.table = s.tables("levels", blocks+s.prefix+"scale_shift_table", p.modulations(), b.Input(s.stream.table))
-		p.itself(s, skips[0], w)
-		p.told(s, b.Input(s.text))
+		p.attendSelf(s, skips[0], w)
+		p.attendText(s, b.Input(s.text))
 	}
 	p.cross(b, v, a, links, w)
 	for _, s := range []*walk{v, a} {
@@ -109,13 +109,13 @@ func (p *parts) weights(b *builder) weighed {
 		x := b.take(v.Name+".heads", rows, b.Input(v), graph.Product(g, n, s, h), graph.Int(bias))
 		return b.Reshape(v.Name+".each", layers.Shape(n, s, h, more), x)
 	}
-	u, h := p.audio.tokens, graph.Int(p.Voices)
+	u, h := p.audio.tokens, graph.Int(p.AudioHeads)
 	ones := b.Cast("listening.ones", graph.Compute, b.numbers("ones", 1, -1, g, n, u, h, graph.Int(bias)))
-	return weighed{of(p.asking, p.Heads), of(p.asked, p.Heads), of(p.muted, p.Voices), b.Reshape("listening", layers.Shape(n, u, h, more), ones)}
+	return weighed{of(p.asking, p.Heads), of(p.asked, p.Heads), of(p.muted, p.AudioHeads), b.Reshape("listening", layers.Shape(n, u, h, more), ones)}
 }
 
-// itself builds a stream's self-attention.
-func (p *parts) itself(s *walk, skip layers.Val, w weighed) {
+// attendSelf builds a stream's self-attention.
+func (p *parts) attendSelf(s *walk, skip layers.Val, w weighed) {
 	b := s.b
 	y := s.modulated("mod1", b.plainNorm(s.tap+".norm1", s.x), s.table[scale1], s.table[shift1])
 	a := attention{weight: blocks + s.prefix + "attn1", name: s.tap + ".attn1", heads: s.heads, inner: s.width, gated: p.Gated, skips: true, skip: skip}
@@ -127,18 +127,18 @@ func (p *parts) itself(s *walk, skip layers.Val, w weighed) {
 	s.gated("attended", true, s.table[gate1], b.attend(a, q, k))
 }
 
-// told builds a stream's cross-attention to the text.
-func (p *parts) told(s *walk, text layers.Val) {
+// attendText builds a stream's cross-attention to the text.
+func (p *parts) attendText(s *walk, text layers.Val) {
 	b := s.b
 	y := b.plainNorm(s.tap+".norm3", s.x)
-	if p.Told {
+	if p.TextModulated {
 		prompt := s.tables("prompt.table", blocks+s.prefix+"prompt_scale_shift_table", 2, b.Input(s.prompt))
 		text = b.Like(graph.OpModulate, graph.Attrs{}, s.tap+".text.now", text, prompt[1], prompt[0])
 		y = s.modulated("mod3", y, s.table[scale3], s.table[shift3])
 	}
 	a := attention{weight: blocks + s.prefix + "attn2", name: s.tap + ".attn2", heads: s.heads, inner: s.width, gated: p.Gated}
 	y = b.attend(a, side{x: y, tokens: s.tokens, width: s.width}, side{x: text, tokens: p.rows, width: s.width})
-	if p.Told {
+	if p.TextModulated {
 		s.gated("told", false, s.table[gate3], y)
 		return
 	}
@@ -152,7 +152,7 @@ func (p *parts) cross(b *builder, v, a *walk, links []layers.Val, w weighed) {
 	when := b.turn("rope.XV", time, v.tokens, 1, a.width, a.heads)
 	b.Tap("rope.XU.cos", graph.TapAsIs, a.turned.cos) // the audio's positions are the same as in self-attention
 	b.Tap("rope.XU.sin", graph.TapAsIs, a.turned.sin)
-	heard := b.plainNorm("audio.heard", a.x)
+	audioPart := b.plainNorm("audio.heard", a.x)
 	tables, gates := map[*walk][]layers.Val{}, map[*walk]layers.Val{}
 	for i, s := range []*walk{v, a} {
 		tables[s], gates[s] = s.linked(b.Input(s.stream.cross), b.Input(s.hears), links[i])
@@ -164,8 +164,8 @@ func (p *parts) cross(b *builder, v, a *walk, links []layers.Val, w weighed) {
 	seen := func(name string, s *walk, normed layers.Val, first int, t *turned, more layers.Val) side {
 		return side{x: s.modulated(name, normed, tables[s][first], tables[s][first+1]), tokens: s.tokens, width: s.width, turned: t, more: more}
 	}
-	link("audio_to_video_attn", a, v, seen("listens", v, b.plainNorm("video.hears.norm", v.x), 0, &when, 0), seen("is_heard", a, heard, 0, &a.turned, 0))
-	link("video_to_audio_attn", v, a, seen("sees", a, heard, 2, &a.turned, w.listening), seen("is_seen", v, b.plainNorm("video.seen.norm", v.x), 2, &when, w.muted))
+	link("audio_to_video_attn", a, v, seen("listens", v, b.plainNorm("video.hears.norm", v.x), 0, &when, 0), seen("is_heard", a, audioPart, 0, &a.turned, 0))
+	link("video_to_audio_attn", v, a, seen("sees", a, audioPart, 2, &a.turned, w.listening), seen("is_seen", v, b.plainNorm("video.seen.norm", v.x), 2, &when, w.muted))
 }
 
 // linked returns a stream's modulation tables for attention between video and audio, and the gate of its result.
@@ -194,7 +194,7 @@ func (p *parts) tail(c constants) graph.Graph {
 			out = append(out, p.seen(b, x))
 			continue
 		}
-		out = append(out, p.played(b, x))
+		out = append(out, p.audioLatent(b, x))
 	}
 	sizes := graph.Sum(graph.Product(graph.Int(p.Channels), p.video.tokens), graph.Product(graph.Int(soundFeatures), graph.D("Ta")))
 	for i, e := range sizes.Args {
@@ -212,10 +212,10 @@ func (p *parts) seen(b *builder, x layers.Val) layers.Val {
 	return b.Node(graph.OpTranspose, graph.Attrs{Perm: []int{0, 2, 1}}, "video.latent", graph.Compute, layers.Shape(graph.D("B"), graph.Int(p.Channels), p.video.tokens), x)
 }
 
-// played returns the audio's latent [B,8,Ta,16], without the leading reference.
-func (p *parts) played(b *builder, x layers.Val) layers.Val {
+// audioLatent returns the audio's latent [B,8,Ta,16], without the leading reference.
+func (p *parts) audioLatent(b *builder, x layers.Val) layers.Val {
 	n, steps := graph.D("B"), graph.D("Ta")
-	x = b.Linear("audio_proj_out.all", "audio_proj_out", soundFeatures, p.Sound, x)
+	x = b.Linear("audio_proj_out.all", "audio_proj_out", soundFeatures, p.AudioHidden, x)
 	rest := graph.Diff(p.audio.tokens, graph.Sum(graph.D("R"), steps))
 	x = b.split(x, 1, "audio_proj_out", graph.D("R"), steps, rest)[1]
 	b.Tap("audio_proj_out", graph.TapAsIs, x)

@@ -38,20 +38,20 @@ func (Family) Params(values map[string]string) (arch.Params, error) {
 
 // Smallest returns a model with one block and no connectors.
 func (Family) Smallest() arch.Params {
-	return Model{Channels: 16, Hidden: 64, Heads: 2, Sound: 32, Voices: 2, Blocks: 1}
+	return Model{Channels: 16, Hidden: 64, Heads: 2, AudioHidden: 32, AudioHeads: 2, Blocks: 1}
 }
 
 // Published returns the sizes of Lightricks' models.
 func (Family) Published() []arch.Published {
 	first := Model{
-		Channels: 128, Hidden: 4096, Heads: 32, Sound: 2048, Voices: 32, Blocks: 48, Caption: 3840,
+		Channels: 128, Hidden: 4096, Heads: 32, AudioHidden: 2048, AudioHeads: 32, Blocks: 48, Caption: 3840,
 		Video: Connector{Width: 3840, Heads: 30, Layers: 2}, Audio: Connector{Width: 3840, Heads: 30, Layers: 2},
 	}
 	later := first
-	later.Caption, later.Told, later.Gated = 0, true, true
+	later.Caption, later.TextModulated, later.Gated = 0, true, true
 	later.Video, later.Audio = Connector{Width: 4096, Heads: 32, Layers: 8, Gated: true}, Connector{Width: 2048, Heads: 32, Layers: 8, Gated: true}
 	last := later
-	last.Unbiased, last.Marked = true, true
+	last.Unbiased, last.Keyframes = true, true
 	of := func(name, title string, m Model) arch.Published {
 		return arch.Published{
 			Name: name, Title: title, Source: "Lightricks/LTX-2", Params: m, Branches: 2,
@@ -65,18 +65,18 @@ func (Family) Published() []arch.Published {
 // comfy/supported_models.py).
 func (f Model) Traits() arch.Traits {
 	t := arch.Traits{
-		Latent:   arch.Latent{Channels: f.Channels, Scale: 1, Pixels: cell, Frames: frames},
-		Step:     step(),
-		Together: together,
-		Heads:    f.Heads,
-		Shift:    2.37,
-		Levels:   sampling.ExponentialLevels,
-		Workload: map[string]int64{"frames": 121},
+		Latent:       arch.Latent{Channels: f.Channels, Scale: 1, Pixels: cell, Frames: frames},
+		Step:         step(),
+		JointLatents: together,
+		Heads:        f.Heads,
+		Shift:        2.37,
+		Levels:       sampling.ExponentialLevels,
+		Workload:     map[string]int64{"frames": 121},
 		UNetConfig: map[string]int64{
-			"in_channels": f.Channels, "num_layers": f.Blocks, "cross_attention_dim": f.Hidden, "audio_cross_attention_dim": f.Sound,
-			"num_attention_heads": f.Heads, "attention_head_dim": f.Hidden / f.Heads, "audio_num_attention_heads": f.Voices, "audio_attention_head_dim": f.Sound / f.Voices,
+			"in_channels": f.Channels, "num_layers": f.Blocks, "cross_attention_dim": f.Hidden, "audio_cross_attention_dim": f.AudioHidden,
+			"num_attention_heads": f.Heads, "attention_head_dim": f.Hidden / f.Heads, "audio_num_attention_heads": f.AudioHeads, "audio_attention_head_dim": f.AudioHidden / f.AudioHeads,
 			"caption_channels": f.Hidden, "caption_proj_before_connector": 1, "caption_projection_first_linear": 0,
-			"cross_attention_adaln": number(f.Told), "apply_gated_attention": number(f.Gated), "ff_bias": number(!f.Unbiased), "connector_num_layers": f.Video.Layers,
+			"cross_attention_adaln": number(f.TextModulated), "apply_gated_attention": number(f.Gated), "ff_bias": number(!f.Unbiased), "connector_num_layers": f.Video.Layers,
 		},
 	}
 	if f.Caption > 0 {
@@ -84,7 +84,7 @@ func (f Model) Traits() arch.Traits {
 	}
 	t.ConnectedWidth = f.connectedWidth()
 	if f.Video.Layers > 0 || f.Caption > 0 { // 2.0's two kinds of text differ in width, so the wrong one is noticed
-		t.Prepares = []string{"preprocess_text_embeds"}
+		t.PrepareMethods = []string{"preprocess_text_embeds"}
 	}
 	return t
 }
@@ -111,7 +111,7 @@ func (f Model) Check() error {
 	sound := func(width, heads int64) bool {
 		return heads >= 1 && width >= 6 && width <= arch.MaxWidth && width%heads == 0 && width/heads%2 == 0
 	}
-	if !sound(f.Hidden, f.Heads) || !sound(f.Sound, f.Voices) || f.Blocks < 1 || f.Blocks > ring {
+	if !sound(f.Hidden, f.Heads) || !sound(f.AudioHidden, f.AudioHeads) || f.Blocks < 1 || f.Blocks > ring {
 		return errors.New("its widths, heads or number of blocks are of no model")
 	}
 	if f.Channels < 1 || f.Channels > arch.MaxWidth || f.Caption < 0 || f.Caption > arch.MaxWidth {

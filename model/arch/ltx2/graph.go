@@ -18,22 +18,22 @@ import (
 // connectors' output. A model with connectors also accepts connected_context [B,P,…] instead, which is text that
 // has already passed them. All other inputs are sent with every step, and the function inputs computes them.
 type Model struct {
-	Channels int64 `json:"channels"`    // of the video's latent
-	Hidden   int64 `json:"hidden"`      // width of the video's stream
-	Heads    int64 `json:"heads"`       //
-	Sound    int64 `json:"sound"`       // width of the audio stream
-	Voices   int64 `json:"sound_heads"` // heads of the audio's attention, and of attention between the streams
-	Blocks   int64 `json:"blocks"`      //
-	// Told is set if the noise level modulates the text (2.3 and later).
-	Told bool `json:"text_modulated"`
+	Channels    int64 `json:"channels"`    // of the video's latent
+	Hidden      int64 `json:"hidden"`      // width of the video's stream
+	Heads       int64 `json:"heads"`       //
+	AudioHidden int64 `json:"sound"`       // width of the audio stream
+	AudioHeads  int64 `json:"sound_heads"` // heads of the audio's attention, and of attention between the streams
+	Blocks      int64 `json:"blocks"`      //
+	// TextModulated is set if the noise level modulates the text (2.3 and later).
+	TextModulated bool `json:"text_modulated"`
 	// Gated is set if attention has a gate for each head.
 	Gated bool `json:"gated"`
 	// Caption is the width of the text features if the transformer projects them itself (2.0), and 0 otherwise.
 	Caption int64 `json:"caption"`
 	// Unbiased is set if the video's feed-forward layers have no bias (2.5).
 	Unbiased bool `json:"unbiased"`
-	// Marked is set if keyframes, which encode a single image, have an embedding (2.5).
-	Marked bool `json:"keyframes"`
+	// Keyframes is set if keyframes, which encode a single image, have an embedding (2.5).
+	Keyframes bool `json:"keyframes"`
 	// Video and Audio convert the text encoder's output into each stream's text.
 	Video Connector `json:"video_connector"`
 	Audio Connector `json:"audio_connector"`
@@ -97,7 +97,7 @@ type parts struct {
 	video, audio               *stream
 	rows                       graph.Expr // text length in the blocks
 	x, sound, reference        graph.Value
-	tokens, heard              graph.Value // the video's positions and flags, and the audio's positions
+	tokens, audioPositions     graph.Value // the video's positions and flags, and the audio's positions
 	context, connected         graph.Value
 	linked, links              graph.Value
 	guides, skip, skips        graph.Value
@@ -130,7 +130,7 @@ func (f Model) stream(p *parts, prefix, tap string, width, heads, axes int64, to
 
 // modulations returns the number of rows in a block's table.
 func (f Model) modulations() int64 {
-	if f.Told {
+	if f.TextModulated {
 		return 9
 	}
 	return 6
@@ -149,7 +149,7 @@ func (f Model) connectedWidth() int64 {
 	if f.Caption > 0 {
 		return 2 * f.Caption
 	}
-	return f.Hidden + f.Sound
+	return f.Hidden + f.AudioHidden
 }
 
 func (f Model) shared() *parts {
@@ -160,12 +160,12 @@ func (f Model) shared() *parts {
 		p.connected = value(graph.F32, arch.ConnectedText, b, graph.D("P"), graph.Int(f.Video.Width+f.Audio.Width))
 	}
 	p.video = f.stream(p, "", "video", f.Hidden, f.Heads, 3, s, f.Video)
-	p.audio = f.stream(p, "audio_", "audio", f.Sound, f.Voices, 1, graph.D("U"), f.Audio)
+	p.audio = f.stream(p, "audio_", "audio", f.AudioHidden, f.AudioHeads, 1, graph.D("U"), f.Audio)
 	p.video.unbiased = f.Unbiased
 	p.x = given("x", b, graph.Int(f.Channels), graph.D("T"), graph.D("h"), graph.D("w"))
 	p.sound = given("x.1", b, graph.Int(soundChannels), graph.D("Ta"), graph.Int(soundBins))
 	p.reference = given("ref_audio.tokens", b, graph.D("R"), graph.Int(soundFeatures))
-	p.tokens, p.heard = given("video.tokens", s, graph.Int(marks)), given("audio.tokens", graph.D("U"), one)
+	p.tokens, p.audioPositions = given("video.tokens", s, graph.Int(marks)), given("audio.tokens", graph.D("U"), one)
 	p.context = value(graph.F32, "context", b, graph.D("L"), graph.Int(f.textWidth()))
 	p.linked, p.links = given("linked", one, graph.Int(2)), value(graph.Compute, "links", one, graph.Int(2))
 	p.guides = given("guides", graph.D("G"), s, graph.Int(3*bias))
@@ -187,7 +187,7 @@ const marks = 5
 const maxBatch = 8
 
 func (f Model) dims() []graph.Dim {
-	heard := graph.Sum(graph.D("R"), graph.D("Ta"))
+	audioPart := graph.Sum(graph.D("R"), graph.D("Ta"))
 	steps := graph.Product(graph.Int(frames), graph.D("T")) // one audio step per video frame, at 25 per second
 	text := []graph.Dim{{Name: "L", Min: 1, Max: 8192, Request: "text_tokens", Unit: 1}}
 	// N counts the rows that pass the connectors: the text and the appended registers.
@@ -202,12 +202,12 @@ func (f Model) dims() []graph.Dim {
 		{Name: "T", Min: 1, Max: 256, Request: "frames", Unit: frames},
 		{Name: "h", Min: 1, Max: 256, Request: "height", Unit: cell},
 		{Name: "w", Min: 1, Max: 256, Request: "width", Unit: cell},
-		{Name: "Ta", Max: 4096, Request: "sound_steps", Unit: 1, Usual: &steps},
+		{Name: "Ta", Max: 4096, Request: "sound_steps", Unit: 1, Default: &steps},
 		{Name: "R", Max: 4096, Request: "reference_steps", Unit: 1},
 		{Name: "G", Max: 1, Request: "guides", Unit: 1},
 		{Name: "Z", Max: 1, Request: "skipped_attention", Unit: 1},
 		layers.Derived("S", graph.Product(graph.D("T"), graph.D("h"), graph.D("w"))),
-		layers.Derived("U", graph.Max(heard, graph.Int(1))), // a video without audio has one silent step
+		layers.Derived("U", graph.Max(audioPart, graph.Int(1))), // a video without audio has one silent step
 		layers.Derived("N", padded),
 	})
 }
@@ -221,7 +221,7 @@ func (f Model) Build(arch.Options) *graph.Model {
 		Arch: name,
 		Dims: f.dims(),
 		Inputs: []graph.Value{
-			p.x, p.sound, p.reference, p.context, v.times, v.rows, v.gate, p.tokens, a.times, a.rows, a.gate, p.heard, p.linked, p.guides, p.skip,
+			p.x, p.sound, p.reference, p.context, v.times, v.rows, v.gate, p.tokens, a.times, a.rows, a.gate, p.audioPositions, p.linked, p.guides, p.skip,
 		},
 		Output: value(graph.F32, "out", graph.D("B"), graph.Int(1), n),
 		Travel: []graph.Value{p.links, p.keep, p.asking, p.asked, p.muted},
@@ -231,7 +231,7 @@ func (f Model) Build(arch.Options) *graph.Model {
 	}
 	for _, s := range []*stream{v, a} {
 		m.Travel = append(m.Travel, s.table, s.embedded, s.cross, s.hears, s.text, s.at, s.places)
-		if f.Told {
+		if f.TextModulated {
 			m.Travel = append(m.Travel, s.prompt)
 		}
 	}

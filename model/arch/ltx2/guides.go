@@ -12,9 +12,9 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// unheard is added to the attention scores of masked keys. It is far below any score, and well within the range of
+// maskedScore is added to the attention scores of masked keys. It is far below any score, and well within the range of
 // bfloat16.
-const unheard = -30000
+const maskedScore = -30000
 
 // weights returns the extra attention features [1,S,3·bias] that apply the request's guide weights. It returns an
 // empty input if all weights are 1 and no token is masked.
@@ -37,11 +37,11 @@ func (r *request) weights() (arch.Input, error) {
 		if k := i - (r.tokens() - n); k < 0 {
 			query[0], key[1] = 1, 1
 		} else if w := weights[k]; w != 1 {
-			l := float32(max(unheard, math.Log(float64(max(0, w)))))
+			l := float32(max(maskedScore, math.Log(float64(max(0, w)))))
 			query[1], key[0], needed = l, l, true
 		}
 		if !keep {
-			key[2], muted[0], needed = unheard, unheard, true
+			key[2], muted[0], needed = maskedScore, maskedScore, true
 		}
 	}
 	if !needed {
@@ -101,13 +101,13 @@ func (r *request) guideWeights(n int) ([]float32, error) {
 // cellMeans downsamples a pixel mask [1,1,F,H,W] to a latent's cells (frames, rows, columns) by averaging. The
 // first frame stands alone. The others form equal groups, and a remainder is dropped. It rejects a shape with too
 // many cells, and returns nil without a mask.
-func cellMeans(mask arch.Input, shape []float32, most int) ([]float32, error) {
+func cellMeans(mask arch.Input, shape []float32, maximum int) ([]float32, error) {
 	if len(mask.Values) == 0 || len(shape) != 3 {
 		return nil, nil
 	}
 	s := mask.Shape
 	cells := float64(shape[0]) * float64(shape[1]) * float64(shape[2]) // unvalidated numbers from a client
-	if len(s) != 5 || !(slices.Min(shape) >= 1) || cells > float64(most) || s[0]*s[1] < 1 || s[2] < 1 || s[3] < 1 || s[4] < 1 {
+	if len(s) != 5 || !(slices.Min(shape) >= 1) || cells > float64(maximum) || s[0]*s[1] < 1 || s[2] < 1 || s[3] < 1 || s[4] < 1 {
 		return nil, fmt.Errorf("the mask %v of a guide does not fit its latent %v", s, shape)
 	}
 	t, h, w := int(shape[0]), int(shape[1]), int(shape[2])

@@ -20,7 +20,7 @@ func (p *parts) head(c constants, outputs []graph.Value) graph.Graph {
 	b, out := newBuilder(c), made{}
 	one := graph.Int(1)
 	columns := b.split(b.Input(p.tokens), 1, "video.columns", graph.Int(3), one, one)
-	out[p.video.state.Name], out[p.audio.state.Name] = p.watch(b, columns[1]), p.listen(b)
+	out[p.video.state.Name], out[p.audio.state.Name] = p.embedVideo(b, columns[1]), p.embedAudio(b)
 	out[p.skips.Name] = b.Cast(p.skips.Name, graph.Compute, b.Input(p.skip))
 	out[p.links.Name] = b.Cast(p.links.Name, graph.Compute, b.Input(p.linked))
 	out[p.keep.Name] = b.Cast(p.keep.Name, graph.Compute, b.Reshape("keep.row", p.keep.Shape, columns[2]))
@@ -29,7 +29,7 @@ func (p *parts) head(c constants, outputs []graph.Value) graph.Graph {
 	for _, s := range []*stream{p.video, p.audio} {
 		places := columns[0]
 		if s == p.audio {
-			places = b.Input(p.heard)
+			places = b.Input(p.audioPositions)
 		}
 		out[s.places.Name] = b.Reshape(s.places.Name, s.places.Shape, places)
 		out[s.at.Name] = b.Reshape(s.at.Name, s.at.Shape, b.Input(s.rows))
@@ -41,14 +41,14 @@ func (p *parts) head(c constants, outputs []graph.Value) graph.Graph {
 	return b.Graph
 }
 
-// watch embeds the video stream. picture [S,1] flags the tokens of keyframes.
-func (p *parts) watch(b *builder, picture layers.Val) layers.Val {
+// embedVideo embeds the video stream. picture [S,1] flags the tokens of keyframes.
+func (p *parts) embedVideo(b *builder, picture layers.Val) layers.Val {
 	n, c, s := graph.D("B"), graph.Int(p.Channels), p.video.tokens
 	x := b.Reshape("x.cells", layers.Shape(n, c, s), b.Cast("x.cast", graph.Compute, b.Input(p.x)))
 	x = b.Node(graph.OpTranspose, graph.Attrs{Perm: []int{0, 2, 1}}, "x.tokens", graph.Compute, layers.Shape(n, s, c), x)
 	x = b.Linear("video.patches", "patchify_proj", p.Hidden, p.Channels, x)
 	b.Tap("patchify_proj", graph.TapAsIs, x)
-	if p.Marked {
+	if p.Keyframes {
 		const weight = "keyframes_abs_pos_embedding"
 		mark := b.Table("mark", weight, b.numbers("zeros.video", 0, -1, s), 1, p.Hidden)
 		mark = b.Like(graph.OpMul, graph.Attrs{}, "marks", mark, b.Cast("pictures", graph.Compute, picture))
@@ -57,18 +57,18 @@ func (p *parts) watch(b *builder, picture layers.Val) layers.Val {
 	return x
 }
 
-// listen embeds the audio stream: the reference, then the audio. If both are absent, it is one step of silence.
-func (p *parts) listen(b *builder) layers.Val {
+// embedAudio embeds the audio stream: the reference, then the audio. If both are absent, it is one step of silence.
+func (p *parts) embedAudio(b *builder) layers.Val {
 	n, steps, features := graph.D("B"), graph.D("Ta"), graph.Int(soundFeatures)
 	x := b.Cast("sound.cast", graph.Compute, b.Input(p.sound))
 	x = b.Node(graph.OpTranspose, graph.Attrs{Perm: []int{0, 2, 1, 3}}, "sound.steps", graph.Compute, layers.Shape(n, steps, graph.Int(soundChannels), graph.Int(soundBins)), x)
 	x = b.Reshape("sound.tokens", layers.Shape(n, steps, features), x)
-	heard, one := graph.Sum(graph.D("R"), steps), graph.Int(1)
-	missing := graph.Diff(p.audio.tokens, heard)
+	audioPart, one := graph.Sum(graph.D("R"), steps), graph.Int(1)
+	missing := graph.Diff(p.audio.tokens, audioPart)
 	silence := b.Reshape("silence.step", layers.Shape(n, one, features), b.Cast("silence", graph.Compute, b.numbers("zeros.sound", 0, -1, n, features)))
 	silence = b.split(silence, 1, "silence.part", missing, graph.Diff(one, missing))[0]
 	x = b.Concat("audio.tokens.all", 1, p.audio.tokens, b.Cast("reference.cast", graph.Compute, b.Input(p.reference)), x, silence)
-	x = b.Linear("audio.patches", "audio_patchify_proj", p.Sound, soundFeatures, x)
+	x = b.Linear("audio.patches", "audio_patchify_proj", p.AudioHidden, soundFeatures, x)
 	b.Tap("audio_patchify_proj", graph.TapAsIs, x)
 	return x
 }
@@ -78,7 +78,7 @@ func (p *parts) weigh(b *builder, out made) {
 	parts := b.split(b.Input(p.guides), 2, "guides.parts", graph.Int(bias), graph.Int(bias), graph.Int(bias))
 	for i, v := range []graph.Value{p.asking, p.asked, p.muted} {
 		w := b.Reshape(v.Name+".rows", v.Shape, parts[i])
-		if size := []int64{p.Hidden / p.Heads, 0, p.Sound / p.Voices}[i]; size > 0 { // attention divides by the square root of size
+		if size := []int64{p.Hidden / p.Heads, 0, p.AudioHidden / p.AudioHeads}[i]; size > 0 { // attention divides by the square root of size
 			w = b.Like(graph.OpScale, graph.Attrs{Factor: math.Sqrt(float64(size))}, v.Name+".scaled", w)
 		}
 		out[v.Name] = b.Cast(v.Name, graph.Compute, w)
@@ -115,7 +115,7 @@ func (p *parts) times(b *builder, s *stream, out made) {
 	out[s.cross.Name] = own("av_ca_"+s.tap+"_scale_shift_adaln_single", 4, s.width)
 	out[s.hears.Name], _ = p.adaln(b, gate, 1, s.width, b.Input(s.gate))
 	b.Tap(gate+".table", graph.TapAsIs, out[s.hears.Name])
-	if p.Told {
+	if p.TextModulated {
 		highest := b.split(times, 0, s.tap+".highest", n, rest)[0]
 		out[s.prompt.Name], _ = p.adaln(b, s.prefix+"prompt_adaln_single", 2, s.width, highest)
 	}
@@ -126,7 +126,7 @@ func (p *parts) read(b *builder, out made) {
 	x := b.Cast("context.cast", graph.Compute, b.Input(p.context))
 	texts := []layers.Val{x, x}
 	if p.Caption == 0 || p.Video.Layers == 0 {
-		texts = b.split(x, 2, "context.parts", graph.Int(p.Video.reads(p.Hidden, p.Caption)), graph.Int(p.Audio.reads(p.Sound, p.Caption)))
+		texts = b.split(x, 2, "context.parts", graph.Int(p.Video.reads(p.Hidden, p.Caption)), graph.Int(p.Audio.reads(p.AudioHidden, p.Caption)))
 	}
 	if p.Video.Layers > 0 {
 		texts = p.connect(b, texts)

@@ -20,7 +20,7 @@ func (Family) Markers() []string {
 // Claims reports whether that linear exists, which no other family has. It matches a prefix, because a quantised
 // layer has other tensors.
 func (Family) Claims(own map[string]arch.Tensor) bool {
-	return arch.Has(own, "audio_adaln_single.linear.") || arch.Has(own, "audio_time_embed.linear.")
+	return arch.HasPrefix(own, "audio_adaln_single.linear.") || arch.HasPrefix(own, "audio_time_embed.linear.")
 }
 
 // Recognise reads the hyper-parameters from shapes and checks every tensor against them. The number of heads comes
@@ -36,7 +36,7 @@ func (family Family) Recognise(file arch.File) (*arch.Recognised, error) {
 		"image_model": "ltxav", "num_layers": f.Blocks, "rope_type": "split", "frequencies_precision": "float64",
 		"causal_temporal_positioning": true, "use_middle_indices_grid": true, "timestep_scale_multiplier": 1000, "av_ca_timestep_scale_multiplier": 1000,
 		"positional_embedding_theta": 10000, "positional_embedding_max_pos": []int{20, 2048, 2048}, "audio_positional_embedding_max_pos": []int{20},
-		"vae_scale_factors": []int{8, 32, 32}, "cross_attention_adaln": f.Told, "apply_gated_attention": f.Gated,
+		"vae_scale_factors": []int{8, 32, 32}, "cross_attention_adaln": f.TextModulated, "apply_gated_attention": f.Gated,
 	}); err != nil {
 		return nil, err
 	}
@@ -46,9 +46,9 @@ func (family Family) Recognise(file arch.File) (*arch.Recognised, error) {
 
 func (f Model) variant() string {
 	switch {
-	case f.Marked:
+	case f.Keyframes:
 		return "LTX-2.5"
-	case f.Told:
+	case f.TextModulated:
 		return "LTX-2.3"
 	}
 	return title
@@ -60,22 +60,22 @@ func (family Family) model(file arch.File, called func(string) string) (f Model,
 	read := func(name string) tensor.Shape { return extents(called(name), 2) }
 	has := func(name string) bool { _, ok := file.Tensors[called(name)]; return ok }
 	patches := read("patchify_proj.weight")
-	f.Hidden, f.Channels, f.Sound = patches[0], patches[1], read("audio_patchify_proj.weight")[0]
+	f.Hidden, f.Channels, f.AudioHidden = patches[0], patches[1], read("audio_patchify_proj.weight")[0]
 	const block = "transformer_blocks.0."
-	f.Told, f.Unbiased, f.Marked = has(block+"prompt_scale_shift_table"), !has(block+"ff.net.0.proj.bias"), has("keyframes_abs_pos_embedding")
+	f.TextModulated, f.Unbiased, f.Keyframes = has(block+"prompt_scale_shift_table"), !has(block+"ff.net.0.proj.bias"), has("keyframes_abs_pos_embedding")
 	if has("caption_projection.linear_1.weight") {
 		f.Caption = read("caption_projection.linear_1.weight")[1]
 	}
 	f.Gated = has(block + "attn1.to_gate_logits.weight")
 	config := readConfig(file.Metadata)
-	if f.Heads, f.Voices = config.Heads, config.Voices; f.Gated {
-		f.Heads, f.Voices = read(block + "attn1.to_gate_logits.weight")[0], read(block + "audio_attn1.to_gate_logits.weight")[0]
+	if f.Heads, f.AudioHeads = config.Heads, config.AudioHeads; f.Gated {
+		f.Heads, f.AudioHeads = read(block + "attn1.to_gate_logits.weight")[0], read(block + "audio_attn1.to_gate_logits.weight")[0]
 	}
 	if err != nil {
 		return f, err
 	}
-	if f.Hidden%f.Heads != 0 || f.Sound%f.Voices != 0 {
-		return f, arch.Malformed("heads", "%d and %d heads do not divide the widths %d and %d: the metadata key config must say num_attention_heads and audio_num_attention_heads", f.Heads, f.Voices, f.Hidden, f.Sound)
+	if f.Hidden%f.Heads != 0 || f.AudioHidden%f.AudioHeads != 0 {
+		return f, arch.Malformed("heads", "%d and %d heads do not divide the widths %d and %d: the metadata key config must say num_attention_heads and audio_num_attention_heads", f.Heads, f.AudioHeads, f.Hidden, f.AudioHidden)
 	}
 	if f.Blocks, err = file.Blocks(family, "transformer_blocks."); err != nil {
 		return f, err
@@ -114,7 +114,7 @@ func (f Model) whole() error {
 // key "config". Missing values default to those of the published models.
 type config struct {
 	Heads          int64 `json:"num_attention_heads"`
-	Voices         int64 `json:"audio_num_attention_heads"`
+	AudioHeads     int64 `json:"audio_num_attention_heads"`
 	Connector      int64 `json:"connector_num_attention_heads"`
 	AudioConnector int64 `json:"audio_connector_num_attention_heads"`
 }
@@ -128,7 +128,7 @@ func readConfig(metadata map[string]string) config {
 		all.Transformer = config{} // another program uses this key for its own text
 	}
 	c := all.Transformer
-	for _, n := range []*int64{&c.Heads, &c.Voices} {
+	for _, n := range []*int64{&c.Heads, &c.AudioHeads} {
 		if *n < 1 || *n > arch.MaxWidth {
 			*n = usual
 		}
@@ -151,17 +151,17 @@ func (c config) connector(width int64, audio bool) int64 {
 
 // Names returns diffusers' names, and the stored shapes of the tables that the graph reads as one row.
 func (f Model) Names() arch.Names {
-	n := arch.Names{Diffusers: f.diffusers(), Shapes: map[string]tensor.Shape{"scale_shift_table": {2, f.Hidden}, "audio_scale_shift_table": {2, f.Sound}}}
+	n := arch.Names{Diffusers: f.diffusers(), Shapes: map[string]tensor.Shape{"scale_shift_table": {2, f.Hidden}, "audio_scale_shift_table": {2, f.AudioHidden}}}
 	for i := range f.Blocks {
 		block := fmt.Sprintf("transformer_blocks.%d.", i)
-		for prefix, width := range map[string]int64{"": f.Hidden, "audio_": f.Sound} {
+		for prefix, width := range map[string]int64{"": f.Hidden, "audio_": f.AudioHidden} {
 			n.Shapes[block+prefix+"scale_shift_table"] = tensor.Shape{f.modulations(), width}
-			if f.Told {
+			if f.TextModulated {
 				n.Shapes[block+prefix+"prompt_scale_shift_table"] = tensor.Shape{2, width}
 			}
 		}
 		n.Shapes[block+"scale_shift_table_a2v_ca_video"] = tensor.Shape{5, f.Hidden}
-		n.Shapes[block+"scale_shift_table_a2v_ca_audio"] = tensor.Shape{5, f.Sound}
+		n.Shapes[block+"scale_shift_table_a2v_ca_audio"] = tensor.Shape{5, f.AudioHidden}
 	}
 	return n
 }

@@ -86,7 +86,7 @@ func TestRefusesDamagedFiles(t *testing.T) {
 // LoRAs name layers as Lightricks' trainer, ComfyUI, kohya's scripts and diffusers do.
 func TestLoRANames(t *testing.T) {
 	const rank = 4
-	p := ltx2.Model{Channels: 16, Hidden: 64, Heads: 2, Sound: 32, Voices: 2, Blocks: 2}
+	p := ltx2.Model{Channels: 16, Hidden: 64, Heads: 2, AudioHidden: 32, AudioHeads: 2, Blocks: 2}
 	for layer, wide := range map[string][2]int64{
 		"diffusion_model.transformer_blocks.1.attn1.to_q":               {64, 64},
 		"transformer_blocks.0.audio_to_video_attn.to_k":                 {32, 32},

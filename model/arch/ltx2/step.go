@@ -28,9 +28,9 @@ const (
 	skipped     = "stg_self_attn_blocks"
 )
 
-func step() arch.Stepwise {
-	return arch.Stepwise{
-		Given:  []string{sound, soundTimes, videoMask, soundMask, frameRate, reference, keyframes, generated, entries, soundToView, viewToSound, skipped},
+func step() arch.StepInputs {
+	return arch.StepInputs{
+		Names:  []string{sound, soundTimes, videoMask, soundMask, frameRate, reference, keyframes, generated, entries, soundToView, viewToSound, skipped},
 		Inputs: inputs,
 	}
 }
@@ -46,8 +46,8 @@ type request struct {
 	rate             float32   // seconds per frame
 }
 
-func (r *request) tokens() int { return r.t * r.h * r.w }
-func (r *request) heard() int  { return max(1, r.reference+r.steps) }
+func (r *request) tokens() int      { return r.t * r.h * r.w }
+func (r *request) audioTokens() int { return max(1, r.reference+r.steps) }
 
 // inputs computes the graph's inputs: a position and a noise level for each token. It derives them from the shape
 // of x and the request's masks, guides and reference (ComfyUI comfy/model_base.py LTXAV,
@@ -57,12 +57,12 @@ func inputs(given map[string]arch.Input) (map[string]arch.Input, error) {
 	if err != nil {
 		return nil, err
 	}
-	b, s, u := int64(r.batch), int64(r.tokens()), int64(r.heard())
+	b, s, u := int64(r.batch), int64(r.tokens()), int64(r.audioTokens())
 	watched, err := r.levels("timestep", videoMask, r.tokens(), 0)
 	if err != nil {
 		return nil, err
 	}
-	heard, err := r.levels(soundTimes, soundMask, r.steps, r.reference)
+	audioPart, err := r.levels(soundTimes, soundMask, r.steps, r.reference)
 	if err != nil {
 		return nil, err
 	}
@@ -70,9 +70,9 @@ func inputs(given map[string]arch.Input) (map[string]arch.Input, error) {
 	out := map[string]arch.Input{
 		"x":           given["x"],
 		"video.times": numbers(watched.times, levels), "video.rows": numbers(watched.rows, b*s),
-		"audio.times": numbers(heard.times, levels), "audio.rows": numbers(heard.rows, b*u),
+		"audio.times": numbers(audioPart.times, levels), "audio.rows": numbers(audioPart.rows, b*u),
 		// A stream's cross-modal gate depends on the other stream's highest noise level in the batch.
-		"video.gate": numbers(slices.Repeat([]float32{heard.highest}, r.batch), b),
+		"video.gate": numbers(slices.Repeat([]float32{audioPart.highest}, r.batch), b),
 		"audio.gate": numbers(slices.Repeat([]float32{watched.highest}, r.batch), b),
 		"linked":     numbers([]float32{r.linked(soundToView), r.linked(viewToSound)}, 1, 2),
 	}
@@ -242,8 +242,8 @@ func (r *request) levels(name, masked string, tokens, before int) (leveled, erro
 // linked returns 0 if there is no audio or the request disables the named direction of cross-modal attention, and
 // 1 otherwise.
 func (r *request) linked(name string) float32 {
-	off, said := r.given[name]
-	if r.reference+r.steps == 0 || said && len(off.Values) > 0 && off.Values[0] == 0 {
+	off, present := r.given[name]
+	if r.reference+r.steps == 0 || present && len(off.Values) > 0 && off.Values[0] == 0 {
 		return 0
 	}
 	return 1
@@ -251,9 +251,9 @@ func (r *request) linked(name string) float32 {
 
 // place returns the midpoint of start and end, scaled to -1..1. It rounds after each operation, as upstream's
 // tensors do.
-func place(start, end, most float32) float32 {
+func place(start, end, maximum float32) float32 {
 	middle := float32(start+end) / 2
-	return float32(float32(middle/most)*2) - 1
+	return float32(float32(middle/maximum)*2) - 1
 }
 
 // The range of positions in training.
@@ -315,7 +315,7 @@ func (r *request) soundPlaces() []float32 {
 	const samples, perSecond = 160, 16000
 	at := func(k int) float32 { return float32(float32(max(0, k))*samples) / perSecond }
 	span := func(i int) (start, end float32) { return at(4*i - 3), at(4*i + 1) }
-	out := make([]float32, 0, r.heard())
+	out := make([]float32, 0, r.audioTokens())
 	if r.reference > 0 {
 		_, last := span(r.reference - 1)
 		before := float32(float64(last) + 0.04)
@@ -324,7 +324,7 @@ func (r *request) soundPlaces() []float32 {
 			out = append(out, place(start-before, end-before, seconds))
 		}
 	}
-	for i := range max(r.steps, r.heard()-r.reference) {
+	for i := range max(r.steps, r.audioTokens()-r.reference) {
 		start, end := span(i)
 		out = append(out, place(start, end, seconds))
 	}

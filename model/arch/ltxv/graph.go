@@ -70,12 +70,12 @@ func (f Model) shared() parts {
 		}
 	}
 	p := parts{
-		Model: f, x: layers.Given("x", b, graph.Int(f.Channels), graph.D("T"), graph.D("h"), graph.D("w")),
+		Model: f, x: layers.ModelInput("x", b, graph.Int(f.Channels), graph.D("T"), graph.D("h"), graph.D("w")),
 		times: step(timesName, n), rows: step(rowsName, graph.Product(b, s)), places: step(placesName, s, graph.Int(axes+1)),
-		context: layers.Given("context", b, graph.D("S_txt"), graph.Int(f.Context)), given: layers.Given("attention_mask", masked, graph.D("S_txt")),
+		context: layers.ModelInput("context", b, graph.D("S_txt"), graph.Int(f.Context)), given: layers.ModelInput("attention_mask", masked, graph.D("S_txt")),
 		stream: layers.Inner("stream", b, s, d), embedded: layers.Inner("embedded", n, d), table: layers.Inner("table", n, graph.Int(6*f.Hidden)),
 		txt: layers.Inner("txt", b, graph.D("S_txt"), d), mask: layers.Inner("mask", masked, graph.D("S_txt")),
-		at: layers.Given("at", graph.Product(b, s)), lies: layers.Given("lies", s, graph.Int(axes)),
+		at: layers.ModelInput("at", graph.Product(b, s)), lies: layers.ModelInput("lies", s, graph.Int(axes)),
 		first: numbers("first", 0, -1, graph.Int(1)), sample: numbers("sample", 0, 0, masked, s),
 		turns: graph.Constant{Name: "turns", Recipe: graph.Literal, Values: f.multiples(), Shape: layers.Shape(graph.Int(f.turned()))},
 	}

@@ -28,8 +28,8 @@ const (
 	placesName = "places" // positions [S,4] between -1 and 1: time, row, column, and the time for models that are not Causal
 )
 
-func step() arch.Stepwise {
-	return arch.Stepwise{Given: []string{maskName, rateName, keyframes, entries, generated}, Inputs: inputs}
+func step() arch.StepInputs {
+	return arch.StepInputs{Names: []string{maskName, rateName, keyframes, entries, generated}, Inputs: inputs}
 }
 
 // inputs computes the graph's inputs. It takes a timestep for each sample [B] or each token [B,S,1], and the
@@ -93,7 +93,7 @@ const (
 )
 
 // place scales a position to -1..1. It rounds after each operation, as upstream's tensors do.
-func place(at, most float32) float32 { return float32(float32(at/most)*2) - 1 }
+func place(at, maximum float32) float32 { return float32(float32(at/maximum)*2) - 1 }
 
 // lie returns the position of each token. Guides are the last tokens.
 func lie(given map[string]arch.Input, t, h, w int) ([]float32, error) {

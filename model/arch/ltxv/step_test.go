@@ -25,7 +25,7 @@ func request() map[string]arch.Input {
 }
 
 func TestInputsOfAStep(t *testing.T) {
-	got, err := families.Stepwise("ltxv").Make(request())
+	got, err := families.StepInputs("ltxv").Make(request())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -61,7 +61,7 @@ func TestRefusedInputsOfAStep(t *testing.T) {
 	} {
 		given := request()
 		change(given)
-		if _, err := families.Stepwise("ltxv").Make(given); err == nil || !strings.Contains(err.Error(), want) {
+		if _, err := families.StepInputs("ltxv").Make(given); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%v, want %s", err, want)
 		}
 	}

@@ -62,14 +62,14 @@ func (f Model) Traits() arch.Traits {
 		},
 	}
 	return arch.Traits{
-		Latent:     latent,
-		Heads:      f.Heads,
-		Shift:      6,
-		Levels:     func(shift float64) *sampling.Levels { return sampling.DiscreteFlowLevels(shift, 1) },
-		Unpadded:   true,
-		Workload:   map[string]int64{"frames": 163, "text_tokens": 256},
-		Unread:     []string{"num_tokens"},
-		Companions: arch.Companions{Type: "mochi", Encoders: []string{"t5xxl"}, VAE: "mochi", Rate: 24},
+		Latent:        latent,
+		Heads:         f.Heads,
+		Shift:         6,
+		Levels:        func(shift float64) *sampling.Levels { return sampling.DiscreteFlowLevels(shift, 1) },
+		Unpadded:      true,
+		Workload:      map[string]int64{"frames": 163, "text_tokens": 256},
+		IgnoredInputs: []string{"num_tokens"},
+		Companions:    arch.Companions{Type: "mochi", Encoders: []string{"t5xxl"}, VAE: "mochi", Rate: 24},
 		UNetConfig: map[string]int64{
 			"depth": f.Blocks, "num_heads": f.Heads, "hidden_size_x": f.Hidden, "hidden_size_y": f.Text, "t5_feat_dim": f.Context,
 		},

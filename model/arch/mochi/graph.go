@@ -72,11 +72,11 @@ func (f Model) shared() parts {
 	b, t, high, wide := graph.D("B"), graph.D("T"), graph.D("H2"), graph.D("W2")
 	cells := func(tokens graph.Expr) graph.Expr { return graph.Product(graph.Int(patch), tokens) }
 	p := parts{
-		Model: f, x: layers.Given("x", b, graph.Int(f.Channels), t, cells(high), cells(wide)), timestep: layers.Given("timestep", b),
-		context: layers.Given("context", b, graph.D("S_txt"), graph.Int(f.Context)),
+		Model: f, x: layers.ModelInput("x", b, graph.Int(f.Channels), t, cells(high), cells(wide)), timestep: layers.ModelInput("timestep", b),
+		context: layers.ModelInput("context", b, graph.D("S_txt"), graph.Int(f.Context)),
 		video:   layers.Inner("video", b, graph.D("S_img"), graph.Int(f.Hidden)), text: layers.Inner("text", b, graph.D("S_txt"), graph.Int(f.Text)),
 		vec:   layers.Inner("vec", b, graph.Int(f.Hidden)),
-		still: layers.Given("angles.still", frame(), graph.Int(f.angles())), moving: layers.Given("angles.moving", t, graph.Int(f.angles())),
+		still: layers.ModelInput("angles.still", frame(), graph.Int(f.angles())), moving: layers.ModelInput("angles.moving", t, graph.Int(f.angles())),
 		freqs:   layers.Frequencies(),
 		one:     graph.Constant{Name: "one", Recipe: graph.Literal, Values: []float32{1}, Shape: layers.Shape(graph.Int(1))},
 		numbers: map[string]graph.Constant{},

@@ -17,13 +17,13 @@ func (Family) Markers() []string { return []string{"pos_frequencies"} }
 // layer has other tensors.
 func (Family) Claims(own map[string]arch.Tensor) bool {
 	_, ok := own["pos_frequencies"]
-	return ok && (arch.Has(own, "t5_yproj.") || arch.Has(own, "time_embed.pooler."))
+	return ok && (arch.HasPrefix(own, "t5_yproj.") || arch.HasPrefix(own, "time_embed.pooler."))
 }
 
 // Recognise reads the hyper-parameters from shapes and checks every tensor
 // against them.
 func (family Family) Recognise(file arch.File) (*arch.Recognised, error) {
-	r, _, err := arch.FitNamed(family, file, nil, arch.Has(file.Tensors, "time_embed.pooler."), ownNames(), diffusersNames(), family.model)
+	r, _, err := arch.FitNamed(family, file, nil, arch.HasPrefix(file.Tensors, "time_embed.pooler."), ownNames(), diffusersNames(), family.model)
 	if err != nil {
 		return nil, err
 	}

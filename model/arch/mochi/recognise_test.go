@@ -95,11 +95,11 @@ func TestRefusals(t *testing.T) {
 // A latent has even sides.
 func TestSizes(t *testing.T) {
 	m := published().Build(arch.Options{})
-	words, err := m.Words(map[string]tensor.Shape{"x": {1, 12, 28, 60, 106}, "context": {1, 9, 4096}})
+	words, err := m.InferRequest(map[string]tensor.Shape{"x": {1, 12, 28, 60, 106}, "context": {1, 9, 4096}})
 	if want := map[string]int64{"batch": 1, "frames": 168, "height": 480, "width": 848, "text_tokens": 9}; err != nil || !maps.Equal(words, want) {
 		t.Errorf("%v, %v, want %v", words, err, want)
 	}
-	if _, err := m.Words(map[string]tensor.Shape{"x": {1, 12, 1, 61, 106}}); err == nil || !strings.Contains(err.Error(), "must be a multiple of 16") {
+	if _, err := m.InferRequest(map[string]tensor.Shape{"x": {1, 12, 1, 61, 106}}); err == nil || !strings.Contains(err.Error(), "must be a multiple of 16") {
 		t.Errorf("61 rows: %v", err)
 	}
 }

@@ -117,9 +117,9 @@ func (s Sizes) traits(shift float64, encoder string) arch.Traits {
 
 		Companions: arch.Companions{Type: "lumina2", Encoders: []string{encoder}, VAE: "ae"},
 
-		Reversed: true,
-		Unpadded: true,
-		Unread:   []string{"attention_mask", "num_tokens", "clip_text_pooled"},
+		Reversed:      true,
+		Unpadded:      true,
+		IgnoredInputs: []string{"attention_mask", "num_tokens", "clip_text_pooled"},
 	}
 }
 

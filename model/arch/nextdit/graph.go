@@ -79,8 +79,8 @@ func (s Sizes) shared(f form) parts {
 	if f.padded() {
 		p.cells, p.text, first = graph.D("S_x"), graph.D("S_cap"), graph.Int(1)
 	}
-	p.x, p.timestep = layers.Given("x", b, graph.Int(s.Channels), graph.D("h"), graph.D("w")), layers.Given("timestep", b)
-	p.context = layers.Given("context", b, p.words, graph.Int(s.Context))
+	p.x, p.timestep = layers.ModelInput("x", b, graph.Int(s.Channels), graph.D("h"), graph.D("w")), layers.ModelInput("timestep", b)
+	p.context = layers.ModelInput("context", b, p.words, graph.Int(s.Context))
 	p.img, p.txt, p.joint = layers.Inner("img", b, p.image, d), layers.Inner("txt", b, p.text, d), layers.Inner("joint", b, graph.D("S"), d)
 	p.time = layers.Inner("time", b, graph.Int(s.Time))
 
@@ -101,8 +101,8 @@ func (s Sizes) shared(f form) parts {
 	p.ofText, p.ofImage = rope("text.rope", p.text, text), rope("image.rope", p.image, image)
 	p.ofBoth = rope("rope", graph.D("S"), slices.Concat(inOrder(f, text, image)...))
 
-	p.freqs, p.ones, p.zeros = layers.Frequencies(), layers.Same("ones", 1, b), layers.Same("zeros", 0, b, d)
-	p.fill = layers.Same("fill", 0, b, graph.Int(max(1, f.multiple)))
+	p.freqs, p.ones, p.zeros = layers.Frequencies(), layers.Filled("ones", 1, b), layers.Filled("zeros", 0, b, d)
+	p.fill = layers.Filled("fill", 0, b, graph.Int(max(1, f.multiple)))
 	return p
 }
 

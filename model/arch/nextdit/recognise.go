@@ -20,19 +20,19 @@ func (ZImage) Markers() []string { return []string{"layers.0.adaLN_modulation.0.
 
 // Claims reports whether the text embedder exists and the file is not Z-Image.
 func (Lumina2) Claims(own map[string]arch.Tensor) bool {
-	return arch.Has(own, "time_caption_embed.caption_embedder.") || arch.Has(own, "cap_embedder.") && !(ZImage{}).Claims(own)
+	return arch.HasPrefix(own, "time_caption_embed.caption_embedder.") || arch.HasPrefix(own, "cap_embedder.") && !(ZImage{}).Claims(own)
 }
 
 // Claims reports whether the text embedder exists together with a tensor that Lumina 2 lacks.
 func (ZImage) Claims(own map[string]arch.Tensor) bool {
-	return arch.Has(own, "cap_embedder.") && (arch.Has(own, "cap_pad_token") || arch.Has(own, "layers.0.adaLN_modulation.0."))
+	return arch.HasPrefix(own, "cap_embedder.") && (arch.HasPrefix(own, "cap_pad_token") || arch.HasPrefix(own, "layers.0.adaLN_modulation.0."))
 }
 
 // Recognise reads the hyper-parameters from shapes and checks every tensor
 // against them.
 func (family Lumina2) Recognise(file arch.File) (*arch.Recognised, error) {
 	own := diffusersOfLumina2()
-	if !arch.Has(file.Tensors, "time_caption_embed.") {
+	if !arch.HasPrefix(file.Tensors, "time_caption_embed.") {
 		own = ownNames()
 	}
 	s, err := read(family, file, own, 32, 32, 32)
@@ -49,7 +49,7 @@ func (family ZImage) Recognise(file arch.File) (*arch.Recognised, error) {
 		return nil, arch.Unsupported("variant", "this is Ming-Image, whose latents have frames; %s", supported)
 	}
 	own := diffusersOfZImage()
-	if !arch.Has(file.Tensors, "all_x_embedder.") {
+	if !arch.HasPrefix(file.Tensors, "all_x_embedder.") {
 		own = ownNames()
 	}
 	s, err := read(family, file, own, 32, 48, 48)
@@ -65,7 +65,7 @@ const supported = "Lumina 2, Z-Image and Z-Image-Turbo run"
 // isMingImage reports whether ComfyUI runs a file with Z-Image's layers as Ming-Image (comfy/model_detection.py). Its
 // variant Layer has a mark in a tensor or in the metadata, and its variant Design has no pad tokens.
 func isMingImage(file arch.File) bool {
-	has := func(prefix string) bool { return arch.Has(file.Tensors, prefix) }
+	has := func(prefix string) bool { return arch.HasPrefix(file.Tensors, prefix) }
 	if has("dec_net.") { // A Z-Image that works on pixels may lack pad tokens too.
 		return false
 	}

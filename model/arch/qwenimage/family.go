@@ -59,7 +59,7 @@ func (f Model) Traits() arch.Traits {
 		Heads:      f.Heads,
 		Shift:      1.15,
 		Levels:     sampling.ExponentialLevels,
-		References: arch.References{Most: refs, Methods: f.methods(), Other: byOffset},
+		References: arch.References{Max: refs, Methods: f.methods(), Fallback: byOffset},
 		Companions: arch.Companions{Type: "qwen_image", Encoders: []string{"qwen_2.5_vl"}, VAE: "qwen_image"},
 		UNetConfig: map[string]int64{"num_attention_heads": f.Heads, "attention_head_dim": f.headSize(), "joint_attention_dim": f.Context},
 	}

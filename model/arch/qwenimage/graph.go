@@ -126,17 +126,17 @@ func (f Model) shared() parts {
 		return graph.Constant{Name: name, Recipe: r, Theta: theta, Axes: f.Axes, Shape: layers.Shape(tokens, graph.Int(f.headSize()/2)), Positions: f.positions()}
 	}
 	latent := func(name string, h, w graph.Expr) graph.Value {
-		return layers.Given(name, b, graph.Int(f.Channels), graph.Int(1), h, w)
+		return layers.ModelInput(name, b, graph.Int(f.Channels), graph.Int(1), h, w)
 	}
 	n := layers.Shape(layers.Levels())
 	p := parts{
-		Model: f, x: latent("x", graph.D("h"), graph.D("w")), timestep: layers.Given("timestep", b), context: layers.Given("context", b, graph.D("S_txt"), graph.Int(f.Context)),
+		Model: f, x: latent("x", graph.D("h"), graph.D("w")), timestep: layers.ModelInput("timestep", b), context: layers.ModelInput("context", b, graph.D("S_txt"), graph.Int(f.Context)),
 		img: layers.Inner("img", b, graph.D("S_img"), d), txt: layers.Inner("txt", b, graph.D("S_txt"), d), vec: layers.Inner("vec", layers.Levels(), d),
 		cos: rope("rope.cos", graph.RopeCos), sin: rope("rope.sin", graph.RopeSin), freqs: layers.Frequencies(),
 		one:   graph.Constant{Name: "one", Recipe: graph.Literal, Values: []float32{1}, Shape: layers.Shape(graph.Int(1))},
 		first: graph.Constant{Name: "first", Recipe: graph.Numbers, Shape: n, Positions: []graph.Positions{{Grid: n, Axes: []int{-1}}}},
 	}
-	p.request, p.kept = layers.OfLevels(f.choose(clean, graph.Int(0), graph.Int(1)))
+	p.request, p.kept = layers.LevelConstants(f.choose(clean, graph.Int(0), graph.Int(1)))
 	for k := range refs {
 		p.refs = append(p.refs, latent(fmt.Sprintf("ref.%d", k), layers.RefDim(k, "h"), layers.RefDim(k, "w")))
 	}
@@ -189,9 +189,9 @@ func (f Model) Build(arch.Options) *graph.Model {
 func (p parts) head() graph.Graph {
 	b := &layers.Builder{}
 	x, timestep, context := b.Input(p.x), b.Input(p.timestep), b.Input(p.context)
-	tokens := []layers.Val{b.StillPatches(p.x.Name, patch, graph.D("S_x"), x)}
+	tokens := []layers.Val{b.ImagePatches(p.x.Name, patch, graph.D("S_x"), x)}
 	for k, r := range p.refs {
-		tokens = append(tokens, b.StillPatches(r.Name, patch, layers.RefTokens(k), b.Input(r)))
+		tokens = append(tokens, b.ImagePatches(r.Name, patch, layers.RefTokens(k), b.Input(r)))
 	}
 	img := b.Linear("img", "img_in", p.Hidden, p.Channels*patch*patch, b.Concat("tokens", 1, graph.D("S_img"), tokens...))
 	b.Tap("img_in", graph.TapAsIs, img)
@@ -212,7 +212,7 @@ func (p parts) head() graph.Graph {
 func (p parts) sinusoid(b *layers.Builder, v layers.Val) layers.Val {
 	n, bands := layers.Levels(), graph.Int(embedding/2)
 	first, request, kept, freqs, one := b.Constant(p.first), b.Constant(p.request), b.Constant(p.kept), b.Constant(p.freqs), b.Constant(p.one)
-	v = b.LevelsOf(v, request, kept)
+	v = b.ExpandLevels(v, request, kept)
 	table := b.Reshape("freqs.row", layers.Shape(graph.Int(1), bands), freqs)
 	table = b.Node(graph.OpTake, graph.Attrs{}, "freqs.rows", graph.F32, layers.Shape(n, bands), first, table)
 	angles := b.Like(graph.OpMul, graph.Attrs{}, "angles.unscaled", table, b.Reshape("levels.column", layers.Shape(n, graph.Int(1)), v))
@@ -277,7 +277,7 @@ func (s *stream) cut(b *layers.Builder, name string, x layers.Val) []layers.Val 
 	if len(s.mod) < 2 {
 		return []layers.Val{x}
 	}
-	return b.Apart(name, graph.D("S_x"), x)
+	return b.SplitRefs(name, graph.D("S_x"), x)
 }
 
 // join is the inverse of cut.
@@ -285,7 +285,7 @@ func (s *stream) join(b *layers.Builder, name string, parts []layers.Val) layers
 	if len(parts) < 2 {
 		return parts[0]
 	}
-	return b.Together(name, s.tokens, parts)
+	return b.JoinRefs(name, s.tokens, parts)
 }
 
 // modulated computes LN(x)·(1+scale)+shift. first is the index of the shift chunk.

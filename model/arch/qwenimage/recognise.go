@@ -24,7 +24,7 @@ func (Family) Claims(own map[string]arch.Tensor) bool {
 	if _, ok := own["txt_norm.weight"]; !ok {
 		return false
 	}
-	return arch.Has(own, "transformer_blocks.")
+	return arch.HasPrefix(own, "transformer_blocks.")
 }
 
 // Recognise reads the hyper-parameters from shapes and checks every tensor

@@ -54,12 +54,12 @@ func (Family) Published() []arch.Published {
 // levels of ModelSamplingFlux with mu 0.69 (ComfyUI comfy/supported_models.py).
 func (f Model) Traits() arch.Traits {
 	return arch.Traits{
-		Latent:     f.latent(),
-		Heads:      f.Heads,
-		Shift:      0.69,
-		Levels:     sampling.ExponentialLevels,
-		References: arch.References{Most: refs, Methods: []string{"index"}, Other: "index"},
-		Unread:     []string{"attention_mask", "ref_latents_method"},
+		Latent:        f.latent(),
+		Heads:         f.Heads,
+		Shift:         0.69,
+		Levels:        sampling.ExponentialLevels,
+		References:    arch.References{Max: refs, Methods: []string{"index"}, Fallback: "index"},
+		IgnoredInputs: []string{"attention_mask", "ref_latents_method"},
 	}
 }
 

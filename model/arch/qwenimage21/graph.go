@@ -173,16 +173,16 @@ func (f Model) shared() parts {
 		return []graph.Constant{cos, sin}
 	}
 	p := parts{
-		Model: f, x: layers.Given("x", b, graph.Int(f.Channels), graph.D("h"), graph.D("w")), timestep: layers.Given("timestep", b),
-		context: layers.Given("context", b, graph.D("S_txt"), graph.Int(f.Context)),
+		Model: f, x: layers.ModelInput("x", b, graph.Int(f.Channels), graph.D("h"), graph.D("w")), timestep: layers.ModelInput("timestep", b),
+		context: layers.ModelInput("context", b, graph.D("S_txt"), graph.Int(f.Context)),
 		before:  layers.Inner("before", b, graph.D("S_before"), d), img: layers.Inner("img", b, graph.D("S_x"), d),
 		mod: layers.Inner("mod", b, graph.Int(4*f.Hidden)), modBefore: layers.Inner("mod_before", b, graph.Int(4*f.Hidden)), temb: layers.Inner("temb", b, d),
 		rope:  [2][]graph.Constant{rope("rope.before", graph.D("S_before"), at[:len(at)-1]), rope("rope.img", graph.D("S_x"), at[len(at)-1:])},
 		mask:  graph.Constant{Name: "text.mask", Recipe: graph.Causal, Shape: layers.Shape(b, graph.D("S_txt"), graph.D("S_before")), Positions: textIndices()},
-		freqs: layers.Frequencies(), zeros: layers.Same("zeros", 0, b, d), cleanLevel: layers.Same("clean", 0, graph.Int(1)), first: layers.Same("first", 0, b),
+		freqs: layers.Frequencies(), zeros: layers.Filled("zeros", 0, b, d), cleanLevel: layers.Filled("clean", 0, graph.Int(1)), first: layers.Filled("first", 0, b),
 	}
 	for k := range refs {
-		p.refs = append(p.refs, layers.Given(fmt.Sprintf("ref.%d", k), b, graph.Int(f.Channels), refSide(k, "h"), refSide(k, "w")))
+		p.refs = append(p.refs, layers.ModelInput(fmt.Sprintf("ref.%d", k), b, graph.Int(f.Channels), refSide(k, "h"), refSide(k, "w")))
 	}
 	return p
 }
@@ -200,7 +200,7 @@ func dims() []graph.Dim {
 		side := func(name, word string) graph.Dim {
 			return graph.Dim{Name: fmt.Sprintf("ref%d_%s", k, name), Max: 256, Request: fmt.Sprintf("ref%d_%s", k, word), Unit: pixels}
 		}
-		word := arch.TextBehind(k)
+		word := arch.TextAfterParam(k)
 		limit, asked := textAfter(k-1), graph.D(word)
 		out = append(out, side("h", "height"), side("w", "width"),
 			graph.Dim{Name: word, Max: maxText, Request: word, Unit: 1, Choice: true},

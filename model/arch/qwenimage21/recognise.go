@@ -19,7 +19,7 @@ func (Family) Claims(own map[string]arch.Tensor) bool {
 	if _, ok := own["txt_in.text_norm.weight"]; !ok {
 		return false
 	}
-	return arch.Has(own, "modulation.1.")
+	return arch.HasPrefix(own, "modulation.1.")
 }
 
 // Recognise derives the hyper-parameters from the tensor shapes, and checks every tensor against

@@ -65,8 +65,8 @@ func (f Model) shared() parts {
 		}
 	}
 	return parts{
-		Model: f, x: layers.Given("x", b, graph.Int(f.Channels), graph.D("h"), graph.D("w")), timestep: layers.Given("timestep", b),
-		context: layers.Given("context", b, graph.D("S_txt"), graph.Int(f.Context)), y: layers.Given("y", b, graph.Int(f.Pooled)),
+		Model: f, x: layers.ModelInput("x", b, graph.Int(f.Channels), graph.D("h"), graph.D("w")), timestep: layers.ModelInput("timestep", b),
+		context: layers.ModelInput("context", b, graph.D("S_txt"), graph.Int(f.Context)), y: layers.ModelInput("y", b, graph.Int(f.Pooled)),
 		img: layers.Inner("img", b, graph.D("S_img"), d), txt: layers.Inner("txt", b, graph.D("S_txt"), d), vec: layers.Inner("vec", b, d),
 		freqs: layers.Frequencies(), rows: place("rows", 0), columns: place("columns", 1),
 	}

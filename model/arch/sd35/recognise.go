@@ -20,12 +20,12 @@ func (Family) Markers() []string {
 func (Family) Claims(own map[string]arch.Tensor) bool {
 	blocks := "joint_blocks."
 	if _, ok := own["pos_embed"]; !ok {
-		if _, ok := own["pos_embed.pos_embed"]; !ok || arch.Has(own, "controlnet_") {
+		if _, ok := own["pos_embed.pos_embed"]; !ok || arch.HasPrefix(own, "controlnet_") {
 			return false
 		}
 		blocks = "transformer_blocks.0.attn.add_q_proj."
 	}
-	return arch.Has(own, blocks)
+	return arch.HasPrefix(own, blocks)
 }
 
 // Recognise reads the hyper-parameters from shapes and checks every tensor
@@ -62,7 +62,7 @@ func diffusersNames() names {
 }
 
 func (family Family) model(file arch.File, n names) (f Model, err error) {
-	if arch.Has(file.Tensors, "context_processor.") {
+	if arch.HasPrefix(file.Tensors, "context_processor.") {
 		return f, arch.Unsupported("variant", "this is a relative of %s that refines its text first; %[1]s large and medium run", title)
 	}
 	read := file.Extents(family, &err)

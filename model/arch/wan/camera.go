@@ -15,9 +15,9 @@ const (
 	unshuffled = 8 * 8 // pixels of a cell, which become channels
 )
 
-// filmed embeds a camera path as one token per patch of the latent, to be added to the stream (ComfyUI
+// embedCamera embeds a camera path as one token per patch of the latent, to be added to the stream (ComfyUI
 // comfy/ldm/wan/model.py WanCamAdapter).
-func (p parts) filmed(b *layers.Builder) layers.Val {
+func (p parts) embedCamera(b *layers.Builder) layers.Val {
 	const adapter = "control_adapter."
 	s, pixels := p.path.Shape, p.pixels()
 	n, c, t, h, w := s[0], s[1], s[2], p.x.Shape[3], p.x.Shape[4]

@@ -40,7 +40,7 @@ func causalDims() []graph.Dim {
 	return []graph.Dim{
 		{Name: sinkDim, Max: graph.MaxSink, Request: sinkDim, Unit: 1},
 		{Name: windowDim, Max: graph.MaxWindow, Request: windowDim, Unit: 1},
-		{Name: graph.PastDim, Max: graph.MaxSink + graph.MaxWindow, Usual: &capacity},
+		{Name: graph.PastDim, Max: graph.MaxSink + graph.MaxWindow, Default: &capacity},
 		layers.CacheCount(),
 		layers.Derived(heldDim, graph.Min(past, capacity)),
 		layers.Derived(heldSinkDim, graph.Min(past, graph.D(sinkDim))),

@@ -127,23 +127,23 @@ func (f Model) Traits() arch.Traits {
 	if f.Reference == 0 {
 		unread = append(unread, "reference_latent")
 	}
-	beside := arch.Beside{Channels: f.Concat}
+	beside := arch.ConcatInput{Channels: f.Concat}
 	latents, _ := f.beside()
 	if beside.Latents = latents; f.Concat > latents*f.Channels {
-		beside.Mask, beside.Cells = given, true
+		beside.Mask, beside.LatentMask = given, true
 	}
 	return arch.Traits{
-		Latent:     f.latent(),
-		Heads:      f.Heads,
-		Shift:      8,
-		Levels:     func(shift float64) *sampling.Levels { return sampling.DiscreteFlowLevels(shift, 1000) },
-		Beside:     beside,
-		Experts:    f.experts(),
-		Given:      f.pictures(),
-		Unread:     unread,
-		Companions: arch.Companions{Type: "wan", Encoders: []string{"umt5"}, VAE: f.vae(), Rate: f.rate()},
-		Workload:   f.usual(),
-		UNetConfig: map[string]int64{"num_heads": f.Heads, "text_dim": f.Context},
+		Latent:        f.latent(),
+		Heads:         f.Heads,
+		Shift:         8,
+		Levels:        func(shift float64) *sampling.Levels { return sampling.DiscreteFlowLevels(shift, 1000) },
+		Concat:        beside,
+		Experts:       f.experts(),
+		VisualInputs:  f.pictures(),
+		IgnoredInputs: unread,
+		Companions:    arch.Companions{Type: "wan", Encoders: []string{"umt5"}, VAE: f.vae(), Rate: f.rate()},
+		Workload:      f.usual(),
+		UNetConfig:    map[string]int64{"num_heads": f.Heads, "text_dim": f.Context},
 	}
 }
 
@@ -186,18 +186,18 @@ func (f Model) usual() map[string]int64 {
 }
 
 // pictures returns the inputs that are derived from images and videos.
-func (f Model) pictures() (out []arch.Given) {
+func (f Model) pictures() (out []arch.VisualInput) {
 	if f.Reference > 0 {
-		out = append(out, arch.Given{Name: "reference_latent", Latents: 1})
+		out = append(out, arch.VisualInput{Name: "reference_latent", Latents: 1})
 	}
 	if f.appended() {
-		out = append(out, arch.Given{Name: "time_dim_concat", Latents: 1})
+		out = append(out, arch.VisualInput{Name: "time_dim_concat", Latents: 1})
 	}
 	if f.Camera > 0 {
-		out = append(out, arch.Given{Name: "camera_conditions"})
+		out = append(out, arch.VisualInput{Name: "camera_conditions"})
 	}
 	if f.Control > 0 {
-		out = append(out, arch.Given{Name: "vace_context", Latents: 2}, arch.Given{Name: "vace_strength", Usual: 1})
+		out = append(out, arch.VisualInput{Name: "vace_context", Latents: 2}, arch.VisualInput{Name: "vace_strength", Default: 1})
 	}
 	return out
 }

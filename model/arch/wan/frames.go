@@ -86,8 +86,8 @@ func tokensOf(frames graph.Expr) graph.Expr {
 	return graph.Product(frames, graph.D("H2"), graph.D("W2"))
 }
 
-// referred prepends a reference to the stream, with the timestep of the first frame.
-func (p parts) referred(b *layers.Builder, stream, timestep layers.Val) (withOne, times layers.Val) {
+// withReference prepends a reference to the stream, with the timestep of the first frame.
+func (p parts) withReference(b *layers.Builder, stream, timestep layers.Val) (withOne, times layers.Val) {
 	n, r, tokens := graph.D("B"), graph.D("R"), tokensOf(graph.Int(1))
 	patches := b.Node(graph.OpPatchify, graph.Attrs{Patch: [2]int64{patch, patch}}, "reference.patches", graph.Compute,
 		layers.Shape(p.reference.Shape[0], tokens, graph.Int(p.Reference*patch*patch)), b.Cast("reference.cast", graph.Compute, b.Input(p.reference)))

@@ -91,19 +91,19 @@ func (f Model) shared() parts {
 			Shape: layers.Shape(tokens, graph.Int(f.headSize()/2)), Positions: []graph.Positions{{Grid: cells, Axes: []int{0, 1, 2}}},
 		}
 	}
-	p := parts{Model: f, rows: b, each: tokens, timestep: layers.Given("timestep", b)}
+	p := parts{Model: f, rows: b, each: tokens, timestep: layers.ModelInput("timestep", b)}
 	if f.framewise() {
-		p.rows, p.each, p.timestep = graph.Product(b, f.frames()), graph.Product(cells[1:]...), layers.Given("timestep", b, t)
+		p.rows, p.each, p.timestep = graph.Product(b, f.frames()), graph.Product(cells[1:]...), layers.ModelInput("timestep", b, t)
 	}
-	p.x = layers.Given("x", b, graph.Int(f.Channels), t, h, w)
-	p.context = layers.Given("context", b, graph.D("S_txt"), graph.Int(f.Context))
-	p.concat = layers.Given("concat", b, graph.Int(f.Concat), t, h, w)
-	p.image = layers.Given("clip_fea", b, graph.Int(f.ImageRows), graph.Int(f.Image))
-	p.reference = layers.Given("reference_latent", graph.Product(b, graph.D("R")), graph.Int(f.Reference), h, w)
-	p.behind = layers.Given("time_dim_concat", b, graph.Int(f.Channels), graph.D("E"), h, w)
-	p.path = layers.Given("camera_conditions", graph.Product(b, graph.D("P")), graph.Int(f.Camera), t, graph.Product(h, graph.Int(f.pixels())), graph.Product(w, graph.Int(f.pixels())))
-	p.video = layers.Given("vace_context", b, graph.D("N"), graph.Int(f.Control), t, h, w)
-	p.much = layers.Given("vace_strength", graph.D("N"))
+	p.x = layers.ModelInput("x", b, graph.Int(f.Channels), t, h, w)
+	p.context = layers.ModelInput("context", b, graph.D("S_txt"), graph.Int(f.Context))
+	p.concat = layers.ModelInput("concat", b, graph.Int(f.Concat), t, h, w)
+	p.image = layers.ModelInput("clip_fea", b, graph.Int(f.ImageRows), graph.Int(f.Image))
+	p.reference = layers.ModelInput("reference_latent", graph.Product(b, graph.D("R")), graph.Int(f.Reference), h, w)
+	p.behind = layers.ModelInput("time_dim_concat", b, graph.Int(f.Channels), graph.D("E"), h, w)
+	p.path = layers.ModelInput("camera_conditions", graph.Product(b, graph.D("P")), graph.Int(f.Camera), t, graph.Product(h, graph.Int(f.pixels())), graph.Product(w, graph.Int(f.pixels())))
+	p.video = layers.ModelInput("vace_context", b, graph.D("N"), graph.Int(f.Control), t, h, w)
+	p.much = layers.ModelInput("vace_strength", graph.D("N"))
 	p.control, p.strength = layers.Inner("control", b, graph.Product(graph.D("N"), tokens), d), layers.Inner("strength", graph.D("N"))
 	p.stream, p.time, p.mod = layers.Inner("stream", b, tokens, d), layers.Inner("time", p.rows, d), layers.Inner("mod", p.rows, graph.Int(6*f.Hidden))
 	p.txt, p.img = layers.Inner("txt", b, graph.D("S_txt"), d), layers.Inner("img", b, graph.Int(f.ImageRows), d)
@@ -172,10 +172,10 @@ func (p parts) head() graph.Graph {
 	stream := b.Linear("patch_embedding", "patch_embedding", d, channels*patch*patch, p.patches(b, "x", x))
 	showCells(b, "patch_embedding", stream)
 	if p.Camera > 0 {
-		stream = p.also(b, "filmed", stream, p.filmed(b), graph.D("P"))
+		stream = p.also(b, "filmed", stream, p.embedCamera(b), graph.D("P"))
 	}
 	if p.Reference > 0 {
-		stream, timestep = p.referred(b, stream, timestep)
+		stream, timestep = p.withReference(b, stream, timestep)
 	}
 	stream = b.Reshape("stream", p.stream.Shape, stream)
 
@@ -188,11 +188,11 @@ func (p parts) head() graph.Graph {
 	b.Tap("text_embedding", graph.TapAsIs, txt)
 	b.Output(stream)
 	if p.Control > 0 {
-		b.Output(p.watched(b))
+		b.Output(p.embedControls(b))
 	}
 	b.Output(time, mod, txt)
 	if p.Image > 0 {
-		b.Output(p.seen(b))
+		b.Output(p.embedImage(b))
 	}
 	if p.Control > 0 {
 		b.Output(b.Cast("strength", graph.Compute, b.Input(p.much)))
@@ -223,8 +223,8 @@ func (p parts) between(b *layers.Builder, op graph.Op, name, first, second strin
 	return b.Linear(name, second, out, mid, b.Like(op, graph.Attrs{}, name+".between", h))
 }
 
-// seen embeds the image features for cross-attention.
-func (p parts) seen(b *layers.Builder) layers.Val {
+// embedImage embeds the image features for cross-attention.
+func (p parts) embedImage(b *layers.Builder) layers.Val {
 	x := b.Cast("clip_fea.cast", graph.Compute, b.Input(p.image))
 	if p.Positions {
 		at := b.Table("img.positions", "img_emb.emb_pos", b.Constant(p.first), 1, p.ImageRows, p.Image)
@@ -317,9 +317,9 @@ func (p parts) layer(b *layers.Builder, weights string, x layers.Val, v view) la
 
 	cross := weights + "cross_attn."
 	q = p.heads(b, "cross.q", cross+"q", cross+"norm_q", b.LayerNorm("norm3", weights+"norm3", eps, p.Hidden, x))
-	found = p.look(b, "txt", cross, "", q, v.txt)
+	found = p.crossAttend(b, "txt", cross, "", q, v.txt)
 	if p.Image > 0 {
-		found = b.Like(graph.OpAdd, graph.Attrs{}, "found", found, p.look(b, "img", cross, "_img", q, v.img))
+		found = b.Like(graph.OpAdd, graph.Attrs{}, "found", found, p.crossAttend(b, "img", cross, "_img", q, v.img))
 	}
 	x = b.Like(graph.OpAdd, graph.Attrs{}, "told", x, b.Linear("cross.o", cross+"o", p.Hidden, p.Hidden, found))
 
@@ -355,8 +355,8 @@ func (p parts) apart(b *layers.Builder, name string, heads layers.Val) layers.Va
 	return b.Reshape(name+".apart", layers.Shape(graph.Product(s[0], graph.CeilDiv(s[1], graph.D("S"))), graph.D("S"), s[2], s[3]), heads)
 }
 
-// look builds cross-attention from q to the text or the image. ending is the suffix of the weights' names.
-func (p parts) look(b *layers.Builder, name, weights, ending string, q, at layers.Val) layers.Val {
+// crossAttend builds cross-attention from q to the text or the image. ending is the suffix of the weights' names.
+func (p parts) crossAttend(b *layers.Builder, name, weights, ending string, q, at layers.Val) layers.Val {
 	k, v := p.heads(b, name+".k", weights+"k"+ending, weights+"norm_k"+ending, at), p.heads(b, name+".v", weights+"v"+ending, "", at)
 	o := b.Like(graph.OpAttention, graph.Attrs{Scale: 1 / math.Sqrt(float64(p.headSize()))}, name+".heads", q, k, v)
 	s := b.Graph.Values[q].Shape

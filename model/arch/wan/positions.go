@@ -24,7 +24,7 @@ type rotation struct{ cos, sin layers.Val }
 // offsets declares the travelling value with two rotations along the time axis: by the chunk's first frame,
 // and by the number of evicted frames.
 func (p parts) offsets() graph.Value {
-	return layers.Given("rope.offsets", graph.Int(1), graph.Int(2*p.headSize()))
+	return layers.ModelInput("rope.offsets", graph.Int(1), graph.Int(2*p.headSize()))
 }
 
 // digitTable returns a rotary table for the frames d·256^i, for each byte i of a number and d from -255 to 255.

@@ -21,7 +21,7 @@ func (Family) Claims(own map[string]arch.Tensor) bool {
 	if _, ok := own["head.modulation"]; ok {
 		return true
 	}
-	return arch.Has(own, "condition_embedder.time_proj.")
+	return arch.HasPrefix(own, "condition_embedder.time_proj.")
 }
 
 // runs ends the error message for an unsupported related model.

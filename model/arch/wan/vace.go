@@ -15,8 +15,8 @@ const (
 	maxControlBlocks = 32 // two runs of blocks each
 )
 
-// watched embeds the control videos.
-func (p parts) watched(b *layers.Builder) layers.Val {
+// embedControls embeds the control videos.
+func (p parts) embedControls(b *layers.Builder) layers.Val {
 	s := p.video.Shape
 	x := b.Reshape("vace_context.videos", layers.Shape(graph.Product(s[0], s[1]), s[2], s[3], s[4], s[5]), b.Cast("vace_context.cast", graph.Compute, b.Input(p.video)))
 	x = b.Linear("vace_patch_embedding", "vace_patch_embedding", p.Hidden, p.Control*patch*patch, p.patches(b, "vace_context", x))
@@ -29,7 +29,7 @@ func (p parts) controlled() (runs []graph.Run) {
 	state, every := []graph.Value{p.stream, p.control}, p.Blocks/p.Controls
 	for k := range p.Controls {
 		at := k * every
-		runs = append(runs, graph.Run{Name: fmt.Sprintf("control%d", at), Count: 1, Block: p.steered(k, at), State: state})
+		runs = append(runs, graph.Run{Name: fmt.Sprintf("control%d", at), Count: 1, Block: p.controlBlock(k, at), State: state})
 		if every == 1 {
 			continue
 		}
@@ -41,8 +41,8 @@ func (p parts) controlled() (runs []graph.Run) {
 	return runs
 }
 
-// steered builds the model's block at, together with control block k.
-func (p parts) steered(k, at int64) graph.Graph {
+// controlBlock builds the model's block at, together with control block k.
+func (p parts) controlBlock(k, at int64) graph.Graph {
 	b := &layers.Builder{}
 	x, control, strength := b.Input(p.stream), b.Input(p.control), b.Input(p.strength)
 	v, weights := p.view(b), "vace_blocks."+nth(k)+"."

@@ -12,12 +12,12 @@ import (
 // with a piece for each rank, or an undivided segment.
 type Part struct {
 	graph.Launch
-	Pieces []*Piece  // by rank; nil if every rank runs the launch's segment
-	Gather []Passing // the results to all-gather afterwards
-	Still  bool      // it computes step-invariant values
-	Kept   tensor.Bytes
-	Ends   bool // it completes the launch, so the next state is ready
-	Last   bool // it is the stage's last part, which only the first rank runs
+	Pieces      []*Piece     // by rank; nil if every rank runs the launch's segment
+	Gather      []GatherPart // the results to all-gather afterwards
+	Invariant   bool         // it computes step-invariant values
+	CachedBytes tensor.Bytes
+	Ends        bool // it completes the launch, so the next state is ready
+	Last        bool // it is the stage's last part, which only the first rank runs
 }
 
 // Of returns the launch that a rank runs, or nil if the rank has no work.
@@ -44,11 +44,11 @@ func (s *Sized) Parts(first, blocks int, head, tail bool) ([]Part, error) {
 	var out []Part
 	made := map[[2]int][]*Piece{} // by run and step
 	for _, l := range list {
-		if l.Block < 0 && (l.Segment != s.Program.Head || s.Stills(Head) == 0) {
+		if l.Block < 0 && (l.Segment != s.Program.Head || s.InvariantSteps(Head) == 0) {
 			out = append(out, Part{Launch: l, Ends: true})
 			continue
 		}
-		steps, stills := s.Steps(l.Run), s.Stills(l.Run)
+		steps, stills := s.Steps(l.Run), s.InvariantSteps(l.Run)
 		for step := range steps {
 			key := [2]int{l.Run, step}
 			if made[key] == nil {
@@ -58,7 +58,7 @@ func (s *Sized) Parts(first, blocks int, head, tail bool) ([]Part, error) {
 			}
 			out = append(out, Part{
 				Launch: l, Pieces: made[key], Gather: s.Gather(l.Run, step), Ends: step == steps-1,
-				Still: step < stills, Kept: s.Kept(l.Run),
+				Invariant: step < stills, CachedBytes: s.CachedBytes(l.Run),
 			})
 		}
 	}

@@ -77,7 +77,7 @@ func (s *Sized) Piece(run, step, rank int) (*Piece, error) {
 		return nil, nil //nolint:nilnil // there is nothing to do
 	}
 	name := fmt.Sprintf("%s, step %d", b.name, step)
-	seg, err := graph.Alone(name, &m.out, nil, b.compute)
+	seg, err := graph.SpecialiseGraph(name, &m.out, nil, b.compute)
 	if err != nil {
 		return nil, fmt.Errorf("%s of rank %d: %w", name, rank, err)
 	}

@@ -13,9 +13,9 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Cut is a model whose blocks are sharded across ranks. It is valid for every request within the workload
+// ShardedModel is a model whose blocks are sharded across ranks. It is valid for every request within the workload
 // that it was created for.
-type Cut struct {
+type ShardedModel struct {
 	ranks  int
 	head   *block   // replicated on every rank
 	blocks []*block // by run
@@ -25,24 +25,24 @@ type Cut struct {
 // linear multiplies only the input columns that a rank holds, and the ranks add their partial sums. That
 // transfers fewer bytes, but changes the order of additions, so the output is not bit-identical to that of
 // one device.
-func New(p *graph.Program, weights []float64, sums bool) (*Cut, error) {
+func New(p *graph.Program, weights []float64, sums bool) (*ShardedModel, error) {
 	if p.Model.HasCaches() {
 		return nil, fmt.Errorf("tensor parallelism does not support the caches of this %s model: split it by layers", p.Model.Arch)
 	}
-	c := &Cut{ranks: len(weights)}
+	c := &ShardedModel{ranks: len(weights)}
 	for _, w := range weights {
 		if !(w > 0) {
 			return nil, fmt.Errorf("shares %v: each must be above 0", weights)
 		}
 	}
-	given, err := p.Steady(true, 0)
+	given, err := p.StepInvariants(true, 0)
 	if err != nil {
 		return nil, err
 	}
 	if c.head, err = propagateSharding(&p.Model.Head, p.Dims, nil, false, given); err != nil {
 		return nil, fmt.Errorf("head: %w", err)
 	}
-	travels, err := p.Steady(false, 0)
+	travels, err := p.StepInvariants(false, 0)
 	if err != nil {
 		return nil, err
 	}
@@ -60,7 +60,7 @@ func New(p *graph.Program, weights []float64, sums bool) (*Cut, error) {
 	return c, nil
 }
 
-// Sized is a Cut at the dimensions of one request.
+// Sized is a ShardedModel at the dimensions of one request.
 type Sized struct {
 	Program *graph.Program
 	// Between is the size of each rank's buffer for the values that pass between the steps of a block.
@@ -94,7 +94,7 @@ type place struct {
 }
 
 // At sizes the cut for a request.
-func (c *Cut) At(p *graph.Program) (*Sized, error) {
+func (c *ShardedModel) At(p *graph.Program) (*Sized, error) {
 	out := &Sized{Program: p, ranks: c.ranks}
 	var err error
 	if out.head, err = c.head.sizeFor(p, "head", c.ranks); err != nil {
@@ -139,12 +139,12 @@ func (s *Sized) blockOf(run int) *sizedBlock {
 // Steps returns the number of steps in each block of a run.
 func (s *Sized) Steps(run int) int { return s.blockOf(run).steps }
 
-// Stills returns the number of initial steps that compute step-invariant values. Afterwards these values
-// are in the first Kept bytes of Between, on every rank.
-func (s *Sized) Stills(run int) int { return s.blockOf(run).invariantSteps }
+// InvariantSteps returns the number of initial steps that compute step-invariant values. Afterwards these values
+// are in the first CachedBytes bytes of Between, on every rank.
+func (s *Sized) InvariantSteps(run int) int { return s.blockOf(run).invariantSteps }
 
-// Kept returns the size of the step-invariant values in each block of a run.
-func (s *Sized) Kept(run int) tensor.Bytes { return s.blockOf(run).kept }
+// CachedBytes returns the size of the step-invariant values in each block of a run.
+func (s *Sized) CachedBytes(run int) tensor.Bytes { return s.blockOf(run).kept }
 
 // layOut assigns locations to the values that pass between steps, and returns the size of their buffer.
 func (s *sizedBlock) layOut(ranks int) (peak tensor.Bytes) {
@@ -230,14 +230,14 @@ func (s *sizedBlock) lowestOffset(laid []graph.ValueID, p place) (at tensor.Byte
 	return at
 }
 
-// Passing is one rank's contribution to an all-gather.
-type Passing struct {
+// GatherPart is one rank's contribution to an all-gather.
+type GatherPart struct {
 	Rank      int
 	At, Bytes tensor.Bytes // in Between, on every rank
 }
 
 // Gather returns the parts that the ranks all-gather after a step.
-func (s *Sized) Gather(run, step int) (out []Passing) {
+func (s *Sized) Gather(run, step int) (out []GatherPart) {
 	b := s.blockOf(run)
 	for id := range b.Values {
 		p, ok := b.places[graph.ValueID(id)]
@@ -247,7 +247,7 @@ func (s *Sized) Gather(run, step int) (out []Passing) {
 		size := tensor.Bytes(b.Values[id].Kind.DType(b.compute).Size())
 		for r, at := range p.parts {
 			if n := tensor.Bytes(elements(b.shardings[id].localShape(b.shapes[id], r))) * size; n > 0 && !b.shardings[id].isEmptyOn(r) {
-				out = append(out, Passing{r, p.at + at, n})
+				out = append(out, GatherPart{r, p.at + at, n})
 			}
 		}
 	}

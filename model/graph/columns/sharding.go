@@ -49,8 +49,8 @@ func elements(s tensor.Shape) int64 {
 // propagateSharding shards a graph's values and assigns its nodes to steps. weights are the ranks'
 // relative shares of the work. If weights is nil, every value is replicated. steady names the
 // step-invariant inputs.
-func propagateSharding(g *graph.Graph, dims graph.Dims, weights []float64, sums bool, steady graph.Steady) (*block, error) {
-	b := &block{Graph: g, sums: sums, shardings: make([]sharding, len(g.Values)), producer: make([]int, len(g.Values)), invariant: steady.Dear(g)}
+func propagateSharding(g *graph.Graph, dims graph.Dims, weights []float64, sums bool, steady graph.StepInvariants) (*block, error) {
+	b := &block{Graph: g, sums: sums, shardings: make([]sharding, len(g.Values)), producer: make([]int, len(g.Values)), invariant: steady.WorthCaching(g)}
 	var err error
 	if b.shapes, err = shapesOf(g, dims); err != nil {
 		return nil, err

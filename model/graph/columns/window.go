@@ -14,7 +14,7 @@ import (
 // Packed returns the offsets of the ranks' data in a window for one all-gather. Rank r has the range from
 // at[r] to at[r+1], which holds its Passings in order, each aligned. A rank without results still gets a
 // range, because its write signals its progress to the others.
-func Packed(gather []Passing, ranks int) (at []tensor.Bytes) {
+func Packed(gather []GatherPart, ranks int) (at []tensor.Bytes) {
 	at = make([]tensor.Bytes, ranks+1)
 	for _, g := range gather {
 		at[g.Rank+1] += graph.Aligned(g.Bytes)

@@ -96,7 +96,7 @@ func (m *Machine) Run(l graph.Launch, have Values) ([][]float32, error) {
 	taps := r.tapsAfter()
 	r.taps(taps[-1])
 	for i := range s.Steps {
-		if s.Steps[i].Left {
+		if s.Steps[i].Skipped {
 			continue
 		}
 		if err := r.step(&s.Steps[i]); err != nil {

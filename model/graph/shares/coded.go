@@ -24,15 +24,15 @@ func isEncode(n graph.Node) bool { return n.Op == graph.OpStateEncode }
 
 // newCodedCut divides the blocks of a model with a coded state. The graphs are used as they are,
 // because the rewrite has already separated the K and V projections.
-func newCodedCut(p *graph.Program, byHeads bool) (_ *Cut, err error) {
+func newCodedCut(p *graph.Program, byHeads bool) (_ *DividedModel, err error) {
 	if byHeads {
-		return nil, &Uncut{Arch: p.Model.Arch, Part: p.Model.Runs[0].Name, Why: "a coded state cannot be exchanged by heads"}
+		return nil, &UnsupportedError{Arch: p.Model.Arch, Part: p.Model.Runs[0].Name, Why: "a coded state cannot be exchanged by heads"}
 	}
-	c := &Cut{runs: make([]cutRun, len(p.Model.Runs))}
+	c := &DividedModel{runs: make([]cutRun, len(p.Model.Runs))}
 	if c.head, err = newHead(p, &p.Model.Head); err != nil {
 		return nil, err
 	}
-	travels, err := p.Steady(false, 0)
+	travels, err := p.StepInvariants(false, 0)
 	if err != nil {
 		return nil, err
 	}
@@ -47,7 +47,7 @@ func newCodedCut(p *graph.Program, byHeads bool) (_ *Cut, err error) {
 			made.schedule, err = b.scheduleCodedBlock(state, withoutState(travels, state))
 		}
 		if err != nil {
-			return nil, &Uncut{Arch: p.Model.Arch, Part: name, Why: err.Error()}
+			return nil, &UnsupportedError{Arch: p.Model.Arch, Part: name, Why: err.Error()}
 		}
 		return b, nil
 	})
@@ -117,7 +117,7 @@ func (b *block) scheduleCodedEntry(state []graph.Value) (schedule, error) {
 }
 
 // scheduleCodedBlock assigns each node of a block with a coded state to a step.
-func (b *block) scheduleCodedBlock(state []graph.Value, steady graph.Steady) (schedule, error) {
+func (b *block) scheduleCodedBlock(state []graph.Value, steady graph.StepInvariants) (schedule, error) {
 	d, level := b.newSchedule(), b.decodeLevels()
 	projected, err := b.projectedNodes(state)
 	if err != nil {
@@ -132,7 +132,7 @@ func (b *block) scheduleCodedBlock(state []graph.Value, steady graph.Steady) (sc
 	ahead := b.withProducers(func(i int) bool {
 		return !waits[i] && (b.Nodes[i].Op == graph.OpLinear || b.Nodes[i].Op == graph.OpLowRankAdd)
 	})
-	still, latest := steady.Dear(b.Graph), b.latestExchanges(level)
+	still, latest := steady.WorthCaching(b.Graph), b.latestExchanges(level)
 	for i, n := range b.Nodes {
 		switch whole := b.values[n.Out[0]].rows == nil; {
 		case whole && waits[i]:
@@ -142,9 +142,9 @@ func (b *block) scheduleCodedBlock(state []graph.Value, steady graph.Steady) (sc
 		case early[i] || isEncode(n):
 			d.stepOf[i] = Step{level[i], Keys}
 		case whole && still[i]:
-			d.stepOf[i].Kind = Still
+			d.stepOf[i].Kind = Invariant
 		case whole:
-			d.stepOf[i].Kind = Aside
+			d.stepOf[i].Kind = Replicated
 		case projected[i]:
 			d.stepOf[i] = Step{max(level[i]-1, 0), Project}
 		case ahead[i]:
@@ -228,16 +228,16 @@ func (s *Sized) layOutCodedWindow() {
 	for _, r := range s.runs {
 		s.checksums = max(s.checksums, r.block.sizes[Window])
 		for i := range r.block.items {
-			exchanges = max(exchanges, r.block.items[i].Made+1)
+			exchanges = max(exchanges, r.block.items[i].ProducedAt+1)
 		}
 	}
 	s.Sizes[Window] = graph.Aligned(s.Checksum(exchanges, 0, 0).At) + graph.Align // for writes that only signal progress
 }
 
 // Checksum returns the range of the window for the checksum of a member's chunk of codes.
-func (s *Sized) Checksum(exchange, member, chunk int) Stretch {
+func (s *Sized) Checksum(exchange, member, chunk int) ByteRange {
 	const size = 4
-	return Stretch{s.checksums + tensor.Bytes((exchange*MaxCodedMembers+member)*StateChunks+chunk)*size, size}
+	return ByteRange{s.checksums + tensor.Bytes((exchange*MaxCodedMembers+member)*StateChunks+chunk)*size, size}
 }
 
 // EntryCopies returns the piece that passes all rows of the copies through a run's entry. It is nil

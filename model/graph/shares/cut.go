@@ -13,9 +13,9 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 )
 
-// Cut is a model whose blocks are divided into pieces. It is valid for every request within the workload
+// DividedModel is a model whose blocks are divided into pieces. It is valid for every request within the workload
 // that it was created for.
-type Cut struct {
+type DividedModel struct {
 	head      *dividedGraph
 	runs      []cutRun
 	byHeads   bool
@@ -36,18 +36,18 @@ type dividedGraph struct {
 }
 
 // New divides the blocks of a program for members that all-gather K and V. It splits the attention heads
-// into at most the given number of groups. It returns an *Uncut if the model cannot be partitioned by
+// into at most the given number of groups. It returns an *UnsupportedError if the model cannot be partitioned by
 // tokens. If the model has a coded state, members all-gather the codes instead, and heads form one group.
-func New(p *graph.Program, groups int) (*Cut, error) { return newCut(p, groups, false) }
+func New(p *graph.Program, groups int) (*DividedModel, error) { return newCut(p, groups, false) }
 
-// MostHeads exceeds the number of heads of any model. Pass it as groups to put each head in its own group.
-const MostHeads = 256
+// MaxHeadGroups exceeds the number of heads of any model. Pass it as groups to put each head in its own group.
+const MaxHeadGroups = 256
 
 // NewByHeads is like New, but for a Ulysses-style all-to-all: one member computes the attention of each
 // group of heads for all tokens.
-func NewByHeads(p *graph.Program, groups int) (*Cut, error) { return newCut(p, groups, true) }
+func NewByHeads(p *graph.Program, groups int) (*DividedModel, error) { return newCut(p, groups, true) }
 
-func newCut(p *graph.Program, groups int, heads bool) (*Cut, error) {
+func newCut(p *graph.Program, groups int, heads bool) (*DividedModel, error) {
 	if p.Model.HasCaches() {
 		return nil, fmt.Errorf("sequence parallelism does not support the caches of this %s model: split it by layers", p.Model.Arch)
 	}
@@ -58,11 +58,11 @@ func newCut(p *graph.Program, groups int, heads bool) (*Cut, error) {
 	if isCoded(p) {
 		return newCodedCut(p, heads)
 	}
-	c := &Cut{runs: make([]cutRun, len(p.Model.Runs)), byHeads: heads}
+	c := &DividedModel{runs: make([]cutRun, len(p.Model.Runs)), byHeads: heads}
 	if c.head, err = newHead(p, &p.Model.Head); err != nil {
 		return nil, err
 	}
-	travels, err := p.Steady(false, 0)
+	travels, err := p.StepInvariants(false, 0)
 	if err != nil {
 		return nil, err
 	}
@@ -71,7 +71,7 @@ func newCut(p *graph.Program, groups int, heads bool) (*Cut, error) {
 		fine := unfuse(g, func(graph.ValueID, graph.ValueID) bool { return false })
 		b, err := traceRows(fine, p.Dims, heads, streams)
 		if err != nil {
-			return nil, &Uncut{Arch: p.Model.Arch, Part: name, Why: err.Error()}
+			return nil, &UnsupportedError{Arch: p.Model.Arch, Part: name, Why: err.Error()}
 		}
 		steady := withoutState(travels, p.Model.Runs[run].State)
 		d := b.assignSteps(steady)
@@ -82,7 +82,7 @@ func newCut(p *graph.Program, groups int, heads bool) (*Cut, error) {
 		made := &dividedGraph{name: name, graph: g, schedule: b.assignSteps(steady), groups: b.headGroups(groups)}
 		if entry {
 			if slices.ContainsFunc(b.isExchanged, func(isExchanged bool) bool { return isExchanged }) {
-				return nil, &Uncut{Arch: p.Model.Arch, Part: name, Why: "it computes attention between two runs of blocks"}
+				return nil, &UnsupportedError{Arch: p.Model.Arch, Part: name, Why: "it computes attention between two runs of blocks"}
 			}
 			clear(made.schedule.stepOf) // it is one piece
 			c.runs[run].entry = made
@@ -98,7 +98,7 @@ func newCut(p *graph.Program, groups int, heads bool) (*Cut, error) {
 }
 
 // withoutState returns steady without the state, which may be invariant before one block but not the next.
-func withoutState(steady graph.Steady, state []graph.Value) graph.Steady {
+func withoutState(steady graph.StepInvariants, state []graph.Value) graph.StepInvariants {
 	steady = maps.Clone(steady)
 	for _, v := range state {
 		delete(steady, v.Name)
@@ -109,7 +109,7 @@ func withoutState(steady graph.Steady, state []graph.Value) graph.Steady {
 // Without returns the cut for a member that never has tokens of the given streams, which are named as in
 // the first run's state. The member needs no weights that only these streams use. p must be the program
 // that c was created for.
-func (c *Cut) Without(p *graph.Program, streams ...string) (*Cut, error) {
+func (c *DividedModel) Without(p *graph.Program, streams ...string) (*DividedModel, error) {
 	p, err := Single(p)
 	if err != nil {
 		return nil, err
@@ -117,7 +117,7 @@ func (c *Cut) Without(p *graph.Program, streams ...string) (*Cut, error) {
 	if isCoded(p) {
 		return nil, errCodedWithout
 	}
-	out := &Cut{runs: slices.Clone(c.runs), byHeads: c.byHeads, omitted: streams}
+	out := &DividedModel{runs: slices.Clone(c.runs), byHeads: c.byHeads, omitted: streams}
 	omitted, err := tokensOf(p, streams)
 	if err != nil {
 		return nil, err
@@ -177,8 +177,8 @@ func tokensOf(p *graph.Program, streams []string) (omitted rows, err error) {
 	return omitted, nil
 }
 
-// Most returns the largest span of tokens that this member can have.
-func (s *Sized) Most() Span {
+// MaxSpan returns the largest span of tokens that this member can have.
+func (s *Sized) MaxSpan() Span {
 	own := Span{End: s.Tokens}
 	for _, g := range s.omitted {
 		if g.First <= own.First {
@@ -204,7 +204,7 @@ func (s *Sized) Allows(own Span) bool { return len(s.omitted.indicesIn(own)) == 
 // newHead divides the head into pieces. The head exchanges nothing, because each member computes its own
 // rows of the first state.
 func newHead(p *graph.Program, head *graph.Graph) (*dividedGraph, error) {
-	steady, err := p.Steady(true, 0)
+	steady, err := p.StepInvariants(true, 0)
 	if err != nil {
 		return nil, err
 	}
@@ -284,7 +284,7 @@ func eachGraph(p *graph.Program, do func(run int, name string, g *graph.Graph, e
 		}
 		for name, now := range b.outputStreams(r.State) {
 			if before := streams[name]; (before == nil) != (now == nil) || !slices.Equal(before, now) {
-				return &Uncut{Arch: p.Model.Arch, Part: r.Name, Why: "its blocks change the order of the tokens of " + name}
+				return &UnsupportedError{Arch: p.Model.Arch, Part: r.Name, Why: "its blocks change the order of the tokens of " + name}
 			}
 		}
 	}
@@ -328,7 +328,7 @@ func streamsOf(p *graph.Program) (map[string]rows, error) {
 		}
 	}
 	if len(order) == 0 {
-		return nil, &Uncut{Arch: p.Model.Arch, Part: p.Model.Runs[0].Name, Why: "it has no stream of tokens"}
+		return nil, &UnsupportedError{Arch: p.Model.Arch, Part: p.Model.Runs[0].Name, Why: "it has no stream of tokens"}
 	}
 	number := func(first func(stream int) int64) map[string]rows {
 		out := map[string]rows{}
@@ -399,7 +399,7 @@ func traceRuns(p *graph.Program, streams map[string]rows, visit func(*block)) er
 			}
 			b, err := traceRows(g, p.Dims, false, streams)
 			if err != nil {
-				return &Uncut{Arch: p.Model.Arch, Part: r.Name, Why: err.Error()}
+				return &UnsupportedError{Arch: p.Model.Arch, Part: r.Name, Why: err.Error()}
 			}
 			visit(b)
 			streams = b.outputStreams(r.State)
@@ -408,7 +408,7 @@ func traceRuns(p *graph.Program, streams map[string]rows, visit func(*block)) er
 	return nil
 }
 
-// Sized is a Cut at the dimensions of one request, for one item of its batch.
+// Sized is a DividedModel at the dimensions of one request, for one item of its batch.
 type Sized struct {
 	Program *graph.Program
 	Tokens  int64 // of all streams
@@ -425,17 +425,17 @@ type Sized struct {
 	checksums tensor.Bytes // their offset in the window, with a coded state
 
 	isSharded bool         // its cut comes from NewSharded
-	shard     *shard       // nil unless it comes from Cut.AtShard
+	shard     *shard       // nil unless it comes from DividedModel.AtShard
 	signals   tensor.Bytes // the offset of the barrier's signals in a shard's window
 }
 
 type sizedRun struct{ entry, block *sizedBlock }
 
 // At sizes the cut for a request.
-func (c *Cut) At(all *graph.Program) (*Sized, error) { return c.at(all, nil) }
+func (c *DividedModel) At(all *graph.Program) (*Sized, error) { return c.at(all, nil) }
 
 // at sizes the cut for the rows of one shard, or for all rows if of is nil. The caller lays out a shard's window.
-func (c *Cut) at(all *graph.Program, of *shard) (*Sized, error) {
+func (c *DividedModel) at(all *graph.Program, of *shard) (*Sized, error) {
 	p, err := Single(all)
 	if err != nil {
 		return nil, err
@@ -467,7 +467,7 @@ func (c *Cut) at(all *graph.Program, of *shard) (*Sized, error) {
 		}
 		b, err := traceRows(part.graph, p.Dims, c.byHeads, streams)
 		if err != nil {
-			return nil, &Uncut{Arch: p.Model.Arch, Part: name, Why: err.Error()}
+			return nil, &UnsupportedError{Arch: p.Model.Arch, Part: name, Why: err.Error()}
 		}
 		b.isExchanged, b.isScheduled = part.schedule.sent, true
 		sized := b.layOut(part.schedule, part.groups, p.Compute, state, storage{shard: of, streams: streams})
@@ -498,7 +498,7 @@ func (c *Cut) at(all *graph.Program, of *shard) (*Sized, error) {
 }
 
 func (s *Sized) sizedHead(h *dividedGraph, p *graph.Program, cut bool) (*sizedBlock, error) {
-	g, err := graph.LeftOut(h.graph, p.Model)
+	g, err := graph.WithOmissions(h.graph, p.Model)
 	if err != nil {
 		return nil, err
 	}
@@ -510,7 +510,7 @@ func (s *Sized) sizedHead(h *dividedGraph, p *graph.Program, cut bool) (*sizedBl
 	}
 	out := b.layOut(h.schedule, h.groups, p.Compute, nil, storage{shard: s.shard})
 	out.skip = h.skip
-	for _, a := range []Area{Late, Kept} {
+	for _, a := range []Area{Late, Cached} {
 		s.Sizes[a] = max(s.Sizes[a], out.sizes[a])
 	}
 	return out, nil
@@ -576,13 +576,13 @@ func (d *schedule) steps() (steps []Step) {
 	return steps
 }
 
-// Kept returns the size of the values that Still computes in each block of a run, or in the head if run is
+// CachedBytes returns the size of the values that Invariant computes in each block of a run, or in the head if run is
 // -1.
-func (s *Sized) Kept(run int) tensor.Bytes {
+func (s *Sized) CachedBytes(run int) tensor.Bytes {
 	if run < 0 {
-		return s.head.sizes[Kept]
+		return s.head.sizes[Cached]
 	}
-	return s.runs[run].block.sizes[Kept]
+	return s.runs[run].block.sizes[Cached]
 }
 
 // Piece returns a step of a run's blocks for the tokens of own, or nil if the step has no work. group
@@ -609,24 +609,24 @@ func (s *Sized) Entry(run int, own Span) (*Piece, error) {
 func (s *Sized) Items(run int) []Item { return s.runs[run].block.items }
 
 // Of returns the byte ranges of the window that hold the item's rows for the tokens of own.
-func (i *Item) Of(own Span) []Stretch { return i.stretches(i.tokens, i.Group, own) }
+func (i *Item) Of(own Span) []ByteRange { return i.stretches(i.tokens, i.Group, own) }
 
-func (p place) stretches(r rows, group int, own Span) (out []Stretch) {
+func (p place) stretches(r rows, group int, own Span) (out []ByteRange) {
 	for _, s := range r.indicesIn(own) {
-		out = append(out, Stretch{p.rowOffset(group, s.First), tensor.Bytes(s.Len()) * p.row})
+		out = append(out, ByteRange{p.rowOffset(group, s.First), tensor.Bytes(s.Len()) * p.row})
 	}
 	return out
 }
 
-// Left returns the byte ranges that hold the rows of own in the output of a run's last block. It
+// OutputRanges returns the byte ranges that hold the rows of own in the output of a run's last block. It
 // omits the copies of a coded state, which every member has.
-func (s *Sized) Left(run int, own Span) []Stretch {
+func (s *Sized) OutputRanges(run int, own Span) []ByteRange {
 	b := s.runs[run].block
 	return b.outputRows(own, b.copyOutputs(s.Program.Model.Runs[run].State)...)
 }
 
 // outputRows returns the byte ranges that hold the rows of own in the outputs.
-func (s *sizedBlock) outputRows(own Span, except ...graph.ValueID) (out []Stretch) {
+func (s *sizedBlock) outputRows(own Span, except ...graph.ValueID) (out []ByteRange) {
 	for _, id := range s.Outputs {
 		if r := s.values[id].rows; r != nil && !slices.Contains(except, id) {
 			out = append(out, s.places[id].stretches(r, 0, own)...)

@@ -17,8 +17,8 @@
 //
 //   - Once: replicated values that are needed first.
 //   - Keys: the values that other members need.
-//   - Still: expensive step-invariant values, which can be cached.
-//   - Aside: the other replicated values.
+//   - Invariant: expensive step-invariant values, which can be cached.
+//   - Replicated: the other replicated values.
 //   - Rest: work that does not wait for other members.
 //   - Heads: attention over the rows of all members.
 //
@@ -28,13 +28,13 @@
 // a buffer with the same layout on every member.
 //
 // A cut from [NewSharded] stores only a member's own rows instead, so that its memory follows its share.
-// Each member then has its own layout, from [Cut.AtShard].
+// Each member then has its own layout, from [DividedModel.AtShard].
 //
 // # Coded state
 //
 // A model that encodes its state (graph.OpStateEncode) exchanges the codes instead of K and V. Its shares
 // consist of whole [Tiles]. Keys encodes a member's own rows. Project follows Rest: it decodes any range
 // of rows into the copies and computes their K and V, and a member runs it until it has covered all rows.
-// Heads attends and also does all remaining work up to the next encode. The head, Once, Still and Aside
+// Heads attends and also does all remaining work up to the next encode. The head, Once, Invariant and Replicated
 // run for all rows.
 package shares

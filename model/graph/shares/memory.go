@@ -17,14 +17,14 @@ type Memory struct {
 	Late   tensor.Bytes
 	Travel tensor.Bytes
 	Window tensor.Bytes // the windows of two blocks, followed by the last state
-	Eight  tensor.Bytes // additional RAM for the K and V of two blocks, if they are sent as int8
+	Int8KV tensor.Bytes // additional RAM for the K and V of two blocks, if they are sent as int8
 
 	isSharded bool
 }
 
 // Memory returns a member's buffer sizes at these dimensions.
 func (s *Sized) Memory() Memory {
-	m := Memory{State: max(s.Sizes[State], s.Sizes[Next]), Early: s.Sizes[Early], Late: s.Sizes[Late] + s.Sizes[Kept]}
+	m := Memory{State: max(s.Sizes[State], s.Sizes[Next]), Early: s.Sizes[Early], Late: s.Sizes[Late] + s.Sizes[Cached]}
 	for _, t := range s.Program.Travel {
 		m.Travel += graph.Aligned(t.Bytes)
 	}
@@ -32,11 +32,11 @@ func (s *Sized) Memory() Memory {
 		m.Window = s.Sizes[Window]
 		return m
 	}
-	m.Window, m.Eight = 2*s.Sizes[Window]+m.State, 2*Narrow(s.Sizes[Window])
+	m.Window, m.Int8KV = 2*s.Sizes[Window]+m.State, 2*Int8Size(s.Sizes[Window])
 	return m
 }
 
-// Sum returns the total size of all buffers except Eight.
+// Sum returns the total size of all buffers except Int8KV.
 func (m Memory) Sum() tensor.Bytes {
 	states, early := m.Buffers()
 	return tensor.Bytes(states)*m.State + tensor.Bytes(early)*m.Early + m.Late + m.Travel + m.Window

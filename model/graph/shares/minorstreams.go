@@ -10,17 +10,17 @@ import (
 	"github.com/distorch/distorch/model/graph"
 )
 
-// Lean describes the data that only the first member of a group needs. That member has all tokens of some
+// MinorStreams describes the data that only the first member of a group needs. That member has all tokens of some
 // streams, such as the text, so the other members need fewer weights.
-type Lean struct {
+type MinorStreams struct {
 	Streams []string          // the streams that only the first member has; may be empty
 	Part    float64           // their fraction of all tokens
 	Needed  []map[string]bool // the other members' weights: for the head, then for each run
 }
 
-// Lean finds the streams that the first member can have alone. p must be the program that c was created
+// MinorStreams finds the streams that the first member can have alone. p must be the program that c was created
 // for.
-func (c *Cut) Lean(p *graph.Program) (out Lean, err error) {
+func (c *DividedModel) MinorStreams(p *graph.Program) (out MinorStreams, err error) {
 	if isCoded(p) { // every member computes K and V of all streams
 		return out, nil
 	}
@@ -127,7 +127,7 @@ func (s *Sized) Without(streams ...string) (Span, error) {
 	if err != nil {
 		return Span{}, err
 	}
-	return (&Sized{Tokens: s.Tokens, omitted: gone}).Most(), nil
+	return (&Sized{Tokens: s.Tokens, omitted: gone}).MaxSpan(), nil
 }
 
 // weightNames returns the names of the weights that this member needs for a run, or for the head if run is
@@ -142,17 +142,17 @@ func (s *Sized) weightNames(run int) (map[string]bool, error) {
 	}
 	if run < 0 {
 		for _, at := range s.HeadSteps() {
-			if err := add(s.Head(at, s.Most())); err != nil {
+			if err := add(s.Head(at, s.MaxSpan())); err != nil {
 				return nil, err
 			}
 		}
 	} else {
-		if err := add(s.Entry(run, s.Most())); err != nil {
+		if err := add(s.Entry(run, s.MaxSpan())); err != nil {
 			return nil, err
 		}
 		steps, _ := s.Steps(run)
 		for _, at := range steps {
-			if err := add(s.Piece(run, at, 0, s.Most())); err != nil {
+			if err := add(s.Piece(run, at, 0, s.MaxSpan())); err != nil {
 				return nil, err
 			}
 		}

@@ -33,7 +33,7 @@ func TestLeanOfTinyImages(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if lean, err := c.Lean(at); err != nil || lean.Part >= 1 {
+		if lean, err := c.MinorStreams(at); err != nil || lean.Part >= 1 {
 			t.Errorf("%v have %g of all tokens: %v", lean.Streams, lean.Part, err)
 		}
 		return

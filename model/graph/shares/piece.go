@@ -461,7 +461,7 @@ func (s *sizedBlock) piece(name string, at Step, group int, own Span) (*Piece, e
 	if len(m.out.Outputs) == 0 {
 		return nil, nil //nolint:nilnil // a member without rows has nothing to do
 	}
-	seg, err := graph.Alone(name, &m.out, nil, s.compute)
+	seg, err := graph.SpecialiseGraph(name, &m.out, nil, s.compute)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", name, err)
 	}

@@ -15,13 +15,13 @@ type Kind uint8
 
 // The kinds, in the order in which a member runs them.
 const (
-	Once    Kind = iota // replicated values that Keys needs
-	Keys                // values that other members need
-	Still               // expensive step-invariant values
-	Aside               // all other replicated values
-	Rest                // work that does not wait for other members, including all work after the last exchange
-	Project             // with a coded state: decoding, and K and V, which each member computes for all rows
-	Heads               // attention over the rows of all members
+	Once       Kind = iota // replicated values that Keys needs
+	Keys                   // values that other members need
+	Invariant              // expensive step-invariant values
+	Replicated             // all other replicated values
+	Rest                   // work that does not wait for other members, including all work after the last exchange
+	Project                // with a coded state: decoding, and K and V, which each member computes for all rows
+	Heads                  // attention over the rows of all members
 	kinds
 )
 
@@ -128,7 +128,7 @@ func (b *block) newSchedule() schedule {
 }
 
 // assignSteps assigns each node to a step.
-func (b *block) assignSteps(steady graph.Steady) schedule {
+func (b *block) assignSteps(steady graph.StepInvariants) schedule {
 	d := b.newSchedule()
 	level := make([]int, len(b.values))
 	for i := range b.Nodes {
@@ -151,20 +151,20 @@ func (b *block) assignSteps(steady graph.Steady) schedule {
 			})
 		}
 	}
-	still := steady.Dear(b.Graph)
+	still := steady.WorthCaching(b.Graph)
 	for i := range b.Nodes {
 		n := &b.Nodes[i]
 		switch whole := b.values[n.Out[0]].rows == nil; {
 		case b.needsExchange(n):
 			d.stepOf[i].Kind = Heads
 		case still[i] && !early[i] && (whole || b.outputTokens != nil):
-			d.stepOf[i].Kind = Still
+			d.stepOf[i].Kind = Invariant
 		case early[i] && whole:
 			d.stepOf[i].Kind = Once
 		case early[i]:
 			d.stepOf[i].Kind = Keys
 		case whole:
-			d.stepOf[i].Kind = Aside
+			d.stepOf[i].Kind = Replicated
 		default:
 			d.stepOf[i].Kind = Rest
 		}

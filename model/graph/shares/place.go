@@ -21,7 +21,7 @@ const (
 	Next               // a block's output state
 	Early              // results of the first Once and Keys, which may run while the previous block ends
 	Late               // all other values that pass between pieces
-	Kept               // results of Still
+	Cached             // results of Invariant
 	Window             // values that members exchange
 	Areas
 )
@@ -97,7 +97,7 @@ type sizedBlock struct {
 // Item is one head group of a value that members exchange: keys, values, or with NewByHeads also queries
 // and attention results. With a coded state it is the codes of one encode, and each of its rows is a tile.
 type Item struct {
-	Made        int // the exchange whose Keys step computes it
+	ProducedAt  int // the exchange whose Keys step computes it
 	Needed      int // the first exchange whose Heads step reads it
 	Group       int
 	tokens      rows
@@ -105,19 +105,19 @@ type Item struct {
 	// Result marks the output of an attention that is partitioned by heads. Each member receives its own
 	// rows from the member that computed the group.
 	Result bool
-	// Wide is the number of elements in one head of K or V. It is 0 for other items.
-	Wide int64
+	// HeadWidth is the number of elements in one head of K or V. It is 0 for other items.
+	HeadWidth int64
 	// Element is the size of one element in bytes.
 	Element int
 	place
 }
 
-// Stretch is a byte range in the window or another area.
-type Stretch struct{ At, Bytes tensor.Bytes }
+// ByteRange is a byte range in the window or another area.
+type ByteRange struct{ At, Bytes tensor.Bytes }
 
-// Concerns reports whether a member with the tokens of own receives the item. That includes members that
+// IsReceivedBy reports whether a member with the tokens of own receives the item. That includes members that
 // only contribute rows: waiting for the others' rows keeps them from running ahead.
-func (i *Item) Concerns(own Span) bool {
+func (i *Item) IsReceivedBy(own Span) bool {
 	return slices.ContainsFunc(append(i.queryTokens, i.tokens), func(r rows) bool { return len(r.indicesIn(own)) > 0 })
 }
 
@@ -201,9 +201,9 @@ func (b *block) layOut(d schedule, groups int, compute tensor.DType, state []gra
 		} else {
 			s.putOutput(k)
 		}
-		if by := b.producer[id]; d.stepOf[by].Kind == Still {
+		if by := b.producer[id]; d.stepOf[by].Kind == Invariant {
 			s.finalPlaces[id] = s.places[id]
-			s.put(id, Kept, 1)
+			s.put(id, Cached, 1)
 		}
 	}
 	var lastReaders []Step
@@ -217,20 +217,20 @@ func (b *block) layOut(d schedule, groups int, compute tensor.DType, state []gra
 			case out || !d.live[i]:
 			case b.isCodes(id):
 				s.put(id, Window, 1)
-				s.items = append(s.items, Item{Made: d.stepOf[i].Exchange, Needed: d.stepOf[i].Exchange, tokens: v.rows, place: s.places[id]})
+				s.items = append(s.items, Item{ProducedAt: d.stepOf[i].Exchange, Needed: d.stepOf[i].Exchange, tokens: v.rows, place: s.places[id]})
 			case d.sent[id] && !b.isCoded:
 				s.put(id, Window, groups)
 				for g := range groups {
-					s.items = append(s.items, Item{Made: d.stepOf[i].Exchange, Needed: needed[id], Group: g, tokens: v.rows, queryTokens: queryTokens[id], Wide: wide[id], Element: v.kind.DType(compute).Size(), place: s.places[id]})
+					s.items = append(s.items, Item{ProducedAt: d.stepOf[i].Exchange, Needed: needed[id], Group: g, tokens: v.rows, queryTokens: queryTokens[id], HeadWidth: wide[id], Element: v.kind.DType(compute).Size(), place: s.places[id]})
 				}
 			case !crosses[id]:
 			case d.stepOf[i].Kind == Heads && v.rows != nil && b.byHeads:
 				s.put(id, Window, groups)
 				for g := range groups {
-					s.items = append(s.items, Item{Made: d.stepOf[i].Exchange, Needed: d.stepOf[i].Exchange, Result: true, Group: g, tokens: v.rows, place: s.places[id]})
+					s.items = append(s.items, Item{ProducedAt: d.stepOf[i].Exchange, Needed: d.stepOf[i].Exchange, Result: true, Group: g, tokens: v.rows, place: s.places[id]})
 				}
-			case d.stepOf[i].Kind == Still:
-				s.put(id, Kept, 1)
+			case d.stepOf[i].Kind == Invariant:
+				s.put(id, Cached, 1)
 			case d.stepOf[i].Kind == Heads && v.rows != nil:
 				s.put(id, Late, groups)
 			case stored.shard != nil: // Its blocks do not overlap, so it needs no Early.

@@ -94,8 +94,8 @@ func (s storage) stateBytes(v graph.Tensor) tensor.Bytes {
 
 var errNoShards = errors.New("members cannot hold only their own tokens of this request")
 
-// NewSharded is like NewByHeads, for members that allocate only for their own share. See Cut.AtShard.
-func NewSharded(p *graph.Program, groups int) (*Cut, error) {
+// NewSharded is like NewByHeads, for members that allocate only for their own share. See DividedModel.AtShard.
+func NewSharded(p *graph.Program, groups int) (*DividedModel, error) {
 	c, err := NewByHeads(p, groups)
 	if err != nil {
 		return nil, err
@@ -145,7 +145,7 @@ func withoutDeadNodes(g *graph.Graph) *graph.Graph {
 // AtShard is like At, but lays out the buffers of one member of a partition. Its pieces exist only for that member's
 // tokens and head groups. The members must share the tail, and wait for each other after every block. The cut must
 // come from NewSharded.
-func (c *Cut) AtShard(p *graph.Program, of Partition, member int) (*Sized, error) {
+func (c *DividedModel) AtShard(p *graph.Program, of Partition, member int) (*Sized, error) {
 	s, err := c.at(p, &shard{of, member})
 	switch {
 	case err != nil:
@@ -165,14 +165,14 @@ func (c *Cut) AtShard(p *graph.Program, of Partition, member int) (*Sized, error
 }
 
 // Signal returns the range of a sharded window with which a member announces the end of a block.
-func (s *Sized) Signal(member int) Stretch {
-	return Stretch{At: s.signals + tensor.Bytes(member)*graph.Align, Bytes: graph.Align}
+func (s *Sized) Signal(member int) ByteRange {
+	return ByteRange{At: s.signals + tensor.Bytes(member)*graph.Align, Bytes: graph.Align}
 }
 
 // Reserve returns the layout for which a sharded member allocates its buffers. tokens and heads hold all members'
 // relative shares. The layout has spare tokens at both ends, because the leader aligns the boundaries between members.
 // s must come from c.At.
-func (c *Cut) Reserve(s *Sized, tokens, heads []float64, member int) (*Sized, error) {
+func (c *DividedModel) Reserve(s *Sized, tokens, heads []float64, member int) (*Sized, error) {
 	of := Partition{Split(s.Tokens, tokens...), heads}
 	own := &of.Tokens[member]
 	*own = Span{max(own.First-boundarySlack, 0), min(own.End+boundarySlack, s.Tokens)}
@@ -198,7 +198,7 @@ func (s Span) Chunks(n int64) (chunks []Span) {
 
 // IsRowWise reports whether a sharded member computes a step in chunks. isHead says that it is a step of the head.
 func (at Step) IsRowWise(isHead bool) bool {
-	return at.Kind == Keys || at.Kind == Rest || at.Kind == Still && isHead
+	return at.Kind == Keys || at.Kind == Rest || at.Kind == Invariant && isHead
 }
 
 // LargestChunk returns a piece that needs at least as much scratch memory as the piece of any chunk, or nil if the
@@ -222,8 +222,8 @@ func (s *Sized) LargestChunk(piece func(Span) (*Piece, error)) (largest *Piece, 
 }
 
 // ShardScratch returns the scratch memory of a sharded member's largest piece: its arena and the engine's temporaries.
-// s must come from Cut.At.
-func (s *Sized) ShardScratch(temporaries func(*graph.Segment) tensor.Bytes) (most tensor.Bytes, err error) {
+// s must come from DividedModel.At.
+func (s *Sized) ShardScratch(temporaries func(*graph.Segment) tensor.Bytes) (maximum tensor.Bytes, err error) {
 	tail, err := s.Tail()
 	if err != nil {
 		return 0, err
@@ -239,7 +239,7 @@ func (s *Sized) ShardScratch(temporaries func(*graph.Segment) tensor.Bytes) (mos
 		if err = errors.Join(err, failure); p == nil {
 			return
 		}
-		most = max(most, p.Segment.Arena+temporaries(p.Segment))
+		maximum = max(maximum, p.Segment.Arena+temporaries(p.Segment))
 	}
 	add(false, func(Span) (*Piece, error) { return tail.Rest, nil })
 	add(true, tail.Piece)
@@ -253,5 +253,5 @@ func (s *Sized) ShardScratch(temporaries func(*graph.Segment) tensor.Bytes) (mos
 			add(at.IsRowWise(false), func(own Span) (*Piece, error) { return s.Piece(run, at, 0, own) })
 		}
 	}
-	return most, err
+	return maximum, err
 }

@@ -81,7 +81,7 @@ func TestWithout(t *testing.T) {
 		for run := range s.Program.Runs {
 			steps, _ := s.Steps(run)
 			for _, at := range steps {
-				piece, err := s.Piece(run, at, 0, s.Most())
+				piece, err := s.Piece(run, at, 0, s.MaxSpan())
 				if err != nil {
 					t.Fatal(err)
 				}
@@ -117,7 +117,7 @@ func TestWithout(t *testing.T) {
 			}
 			for run := range all.Program.Runs {
 				for i, item := range all.Items(run) {
-					if other := less.Items(run)[i]; !slices.Equal(item.Of(all.Most()), other.Of(all.Most())) {
+					if other := less.Items(run)[i]; !slices.Equal(item.Of(all.MaxSpan()), other.Of(all.MaxSpan())) {
 						t.Errorf("run %d: item %d lies elsewhere without %s", run, i, stream)
 					}
 				}
@@ -132,7 +132,7 @@ func TestWithout(t *testing.T) {
 // tiled checks that the members' ranges cover every item, and that no two items overlap.
 func tiled(t *testing.T, s *shares.Sized, run int, members []shares.Span) {
 	t.Helper()
-	var all []shares.Stretch
+	var all []shares.ByteRange
 	for _, item := range s.Items(run) {
 		sum := tensor.Bytes(0)
 		for _, own := range members {
@@ -145,7 +145,7 @@ func tiled(t *testing.T, s *shares.Sized, run int, members []shares.Span) {
 			t.Errorf("run %d: members have %v of an item of %v", run, sum, item.Bytes())
 		}
 	}
-	slices.SortFunc(all, func(a, b shares.Stretch) int { return int(a.At - b.At) })
+	slices.SortFunc(all, func(a, b shares.ByteRange) int { return int(a.At - b.At) })
 	for i := 1; i < len(all); i++ {
 		if before := all[i-1]; before.At+before.Bytes > all[i].At {
 			t.Fatalf("run %d: stretches %v and %v meet", run, before, all[i])
@@ -172,8 +172,8 @@ func TestPieces(t *testing.T) {
 		name   string
 		linear map[shares.Step]int // by step
 	}{
-		{"double_blocks", map[shares.Step]int{{Kind: shares.Once}: 2, {Kind: shares.Keys}: 2, {Kind: shares.Aside}: 2, {Kind: shares.Rest}: 2, {Exchange: 1, Kind: shares.Rest}: 6}},
-		{"single_blocks", map[shares.Step]int{{Kind: shares.Once}: 1, {Kind: shares.Keys}: 1, {Kind: shares.Aside}: 1, {Kind: shares.Rest}: 2, {Exchange: 1, Kind: shares.Rest}: 1}},
+		{"double_blocks", map[shares.Step]int{{Kind: shares.Once}: 2, {Kind: shares.Keys}: 2, {Kind: shares.Replicated}: 2, {Kind: shares.Rest}: 2, {Exchange: 1, Kind: shares.Rest}: 6}},
+		{"single_blocks", map[shares.Step]int{{Kind: shares.Once}: 1, {Kind: shares.Keys}: 1, {Kind: shares.Replicated}: 1, {Kind: shares.Rest}: 2, {Exchange: 1, Kind: shares.Rest}: 1}},
 	} {
 		steps, groups := s.Steps(run)
 		if groups != 8 || len(s.Items(run)) != 16 {
@@ -197,7 +197,7 @@ func TestPieces(t *testing.T) {
 	}
 }
 
-// A block that combines several tokens into one, as a convolution does, is rejected with an *Uncut.
+// A block that combines several tokens into one, as a convolution does, is rejected with an *UnsupportedError.
 func TestUncut(t *testing.T) {
 	dims := []graph.Dim{{Name: "B", Min: 1, Max: 4, Request: "batch", Unit: 1}, {Name: "S", Min: 1, Max: 64, Request: "width", Unit: 1}}
 	shape := []graph.Expr{graph.D("B"), graph.D("S"), graph.Int(4)}
@@ -225,7 +225,7 @@ func TestUncut(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	var uncut *shares.Uncut
+	var uncut *shares.UnsupportedError
 	if _, err := shares.New(p, 1); !errors.As(err, &uncut) || uncut.Arch != "unet" || uncut.Part != "blocks" {
 		t.Errorf("%v, want an Uncut of unet's blocks", err)
 	}
@@ -266,7 +266,7 @@ func TestExchangedIsWhatIsCounted(t *testing.T) {
 			for _, item := range s.Items(run) {
 				sum += item.Bytes()
 			}
-			if _, counted := p.Runs[run].Attended(); counted != sum {
+			if _, counted := p.Runs[run].AttentionBytes(); counted != sum {
 				t.Errorf("%s, run %d: %v are counted, %v exchanged", name, run, counted, sum)
 			}
 		}
@@ -290,7 +290,7 @@ func TestLean(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		lean, err := c.Lean(at)
+		lean, err := c.MinorStreams(at)
 		if err != nil {
 			t.Fatalf("%s: %v", p.Name, err)
 		}

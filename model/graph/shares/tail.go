@@ -57,7 +57,7 @@ func (s *Sized) Tail() (_ *Tail, err error) {
 		}
 		t.Rest.Arguments = append(t.Rest.Arguments, a)
 	}
-	if t.Rest.Segment, err = graph.Alone("tail.rest", rest, p.Dims, p.Compute); err != nil {
+	if t.Rest.Segment, err = graph.SpecialiseGraph("tail.rest", rest, p.Dims, p.Compute); err != nil {
 		return nil, err
 	}
 	return t, nil
@@ -73,8 +73,8 @@ func (t *Tail) Piece(own Span) (*Piece, error) {
 	return piece, err
 }
 
-// Left returns the byte ranges that hold the rows of own in the result of the first part.
-func (t *Tail) Left(own Span) []Stretch { return t.rows.outputRows(own) }
+// OutputRanges returns the byte ranges that hold the rows of own in the result of the first part.
+func (t *Tail) OutputRanges(own Span) []ByteRange { return t.rows.outputRows(own) }
 
 // tailGraph returns the model's tail. With a coded state or shards, nodes that lead to no weights come last, so
 // that a tail with several streams can be divided too. Other groups may have members of an older

@@ -13,7 +13,7 @@ import (
 
 // With a shared tail, a member sends the leader a small fraction of the last state.
 func TestSharedTailSendsLess(t *testing.T) {
-	size := func(parts []shares.Stretch) (n tensor.Bytes) {
+	size := func(parts []shares.ByteRange) (n tensor.Bytes) {
 		for _, part := range parts {
 			n += part.Bytes
 		}
@@ -44,7 +44,7 @@ func TestSharedTailSendsLess(t *testing.T) {
 			t.Errorf("%s: %v", published.Name, err)
 			continue
 		}
-		if result, state := size(tail.Left(own)), size(s.Left(len(p.Runs)-1, own)); result == 0 || result > state/8 {
+		if result, state := size(tail.OutputRanges(own)), size(s.OutputRanges(len(p.Runs)-1, own)); result == 0 || result > state/8 {
 			t.Errorf("%s: the shared tail sends %v, and the last state has %v", published.Name, result, state)
 		}
 	}

@@ -5,13 +5,13 @@ package shares
 
 import "fmt"
 
-// Uncut is the error for a model that does not support sequence parallelism. Typically an operation other
+// UnsupportedError is the error for a model that does not support sequence parallelism. Typically an operation other
 // than attention combines several tokens, as a convolution does.
-type Uncut struct {
+type UnsupportedError struct {
 	Arch, Part string
 	Why        string
 }
 
-func (e *Uncut) Error() string {
+func (e *UnsupportedError) Error() string {
 	return fmt.Sprintf("%s cannot be cut by tokens: %s: %s; cut it by layers", e.Arch, e.Part, e.Why)
 }

@@ -33,7 +33,7 @@ func LoRARecord(id, name string, f checkpoint.File) (*pb.ModelRecord, error) {
 	}
 	r := &pb.ModelRecord{
 		Id: id, Name: name, Architecture: lora.Architecture,
-		Variant: parsed.Style + " names", FileBytes: uint64(f.Size()), HyperParameters: parsed.Unread.Metadata(),
+		Variant: parsed.Style + " names", FileBytes: uint64(f.Size()), HyperParameters: parsed.MetadataScale.Metadata(),
 	}
 	if parsed.Rank > 0 {
 		r.Variant += fmt.Sprintf(", rank %d", parsed.Rank)

@@ -49,7 +49,7 @@ func TestLoRARecord(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got.Unread.Strength() != 8 || !cmp.Equal(got.Unread, want.Unread) || len(got.Changes) != len(want.Changes) {
+	if got.MetadataScale.Strength() != 8 || !cmp.Equal(got.MetadataScale, want.MetadataScale) || len(got.Changes) != len(want.Changes) {
 		t.Errorf("the record says %+v, the file %+v", got, want)
 	}
 }

@@ -104,8 +104,8 @@ func dimTo(d graph.Dim) *pb.ModelDim {
 	if d.Derived != nil {
 		out.Derived = exprTo(*d.Derived)
 	}
-	if d.Usual != nil {
-		out.Usual = exprTo(*d.Usual)
+	if d.Default != nil {
+		out.Usual = exprTo(*d.Default)
 	}
 	return out
 }
@@ -243,7 +243,7 @@ func (r *reader) dim(p *pb.ModelDim) graph.Dim {
 	}
 	if p.GetUsual() != nil {
 		e := r.expr(p.GetUsual(), 0)
-		d.Usual = &e
+		d.Default = &e
 	}
 	return d
 }

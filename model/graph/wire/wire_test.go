@@ -38,7 +38,7 @@ func TestRoundTrip(t *testing.T) {
 		graph.Constant{Name: "numbers", Recipe: graph.Numbers, Shape: []graph.Expr{graph.Int(5)}, Positions: []graph.Positions{{Grid: []graph.Expr{graph.Int(5)}, Axes: []int{0}, Minus: []graph.Expr{graph.Diff(graph.D("S"), graph.D("S_txt"))}, Step: -3, Per: 2}}},
 	)
 	m.Inputs[2].PerStep = true
-	m.OpSet = m.LeastOpSet()
+	m.OpSet = m.MinOpSet()
 	b, err := wire.Marshal(m)
 	if err != nil {
 		t.Fatal(err)

@@ -37,7 +37,7 @@ func (m *Model) Build(arch.Options) *graph.Model {
 			{Name: "B", Max: 1, Request: "batch", Unit: 1, Choice: true},
 			{Name: "S_txt", Max: 8192, Request: "text_tokens", Unit: 1, Choice: true},
 		},
-		Output: layers.Given("out", frames(latent.Frames, latent.Pixels, 1)[:3]...),
+		Output: layers.ModelInput("out", frames(latent.Frames, latent.Pixels, 1)[:3]...),
 		Runs:   make([]graph.Run, levels),
 	}
 	m.addHead(g)
@@ -95,7 +95,7 @@ func conv(b *layers.Builder, name, layer string, to []graph.Expr, x layers.Val) 
 
 func (m *Model) addHead(g *graph.Model) {
 	b, one, channels := &layers.Builder{}, graph.Int(1), graph.Int(m.Channels)
-	g.Inputs = []graph.Value{layers.Given("x", one, channels, graph.D("T"), graph.D("h"), graph.D("w"))}
+	g.Inputs = []graph.Value{layers.ModelInput("x", one, channels, graph.D("T"), graph.D("h"), graph.D("w"))}
 	x := b.Reshape("planes", g.Inputs[0].Shape[1:], b.Input(g.Inputs[0]))
 	x = b.Node(graph.OpTranspose, graph.Attrs{Perm: []int{1, 2, 3, 0}}, "latent", graph.F32, frames(1, 1, m.Channels), x)
 	applyPerChannel := func(op graph.Op, name string, values []float64) {

@@ -48,7 +48,7 @@ func (f *deployFlags) spec(name string) (*pb.DeploymentSpec, error) {
 		if err != nil {
 			return nil, cmdutil.UsageError(fmt.Errorf("--objective: %w", err))
 		}
-		spec.Objective = o.Word()
+		spec.Objective = o.Format()
 	}
 	if err := cmdutil.CheckChoice("rebalance", f.rebalance); f.rebalance != "" && err != nil {
 		return nil, cmdutil.UsageError(err)

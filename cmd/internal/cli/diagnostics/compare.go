@@ -186,7 +186,7 @@ func (v *compareView) addFiles(ctx context.Context, name, pathA, pathB string, f
 			return fmt.Errorf("compare A %s with B %s: %w", pathA, pathB, err)
 		}
 		view := newComparedView(name, p, r)
-		if a.Picture != nil {
+		if a.Image != nil {
 			region, err := quality.WorstRegionPSNR(p)
 			if err != nil {
 				return err
@@ -239,14 +239,14 @@ func (v *compareView) toleranceError() error {
 		if t.Within(*v.Tolerance) {
 			continue
 		}
-		if far++; far == 1 || t.Unlike > worst.Unlike || t.Unlike == worst.Unlike && t.Relative > worst.Relative {
+		if far++; far == 1 || t.NonFiniteMismatches > worst.NonFiniteMismatches || t.NonFiniteMismatches == worst.NonFiniteMismatches && t.Relative > worst.Relative {
 			worst = t
 		}
 	}
 	what := fmt.Sprintf("a relative L2 of %s", cmdutil.FormatDeviation(worst.Relative))
 	switch {
-	case worst.Unlike > 0:
-		what = fmt.Sprintf("%d values that are NaN or infinite on only one side", worst.Unlike)
+	case worst.NonFiniteMismatches > 0:
+		what = fmt.Sprintf("%d values that are NaN or infinite on only one side", worst.NonFiniteMismatches)
 	case *v.Tolerance == 0:
 		what = fmt.Sprintf("%d of %d values differ, relative L2 %s", worst.Differing, worst.Values, cmdutil.FormatDeviation(worst.Relative))
 	}
@@ -420,14 +420,14 @@ func (v *compareView) ssimNotes() (out []string) {
 // writeNonFinite prints the numbers of NaN and infinite values.
 func (v *compareView) writeNonFinite(p *cmdutil.Printer) {
 	for _, t := range v.Tensors {
-		if t.Result.A == (compare.Odd{}) && t.Result.B == (compare.Odd{}) {
+		if t.Result.A == (compare.NonFinite{}) && t.Result.B == (compare.NonFinite{}) {
 			continue
 		}
-		p.Line("%s: not finite: %s in A, %s in B, %d of them on only one side; the errors cover the other values", t.label(), formatNonFinite(t.Result.A), formatNonFinite(t.Result.B), t.Unlike)
+		p.Line("%s: not finite: %s in A, %s in B, %d of them on only one side; the errors cover the other values", t.label(), formatNonFinite(t.Result.A), formatNonFinite(t.Result.B), t.NonFiniteMismatches)
 	}
 }
 
-func formatNonFinite(o compare.Odd) string {
+func formatNonFinite(o compare.NonFinite) string {
 	return fmt.Sprintf("%d NaN and %d infinite", o.NaN, o.Inf)
 }
 

@@ -64,7 +64,7 @@ distorch devices -o json`,
 		var rows [][]string
 		for _, e := range catalogue.Entries() {
 			d := e.Device(e.Name)
-			v := catalogueView{Entry: e, Planned: plannedView{Memory: d.Memory, Expansion: d.Expansion, HostToDevice: d.HostToDevice, Peer: d.Peer, Spread: d.Spread}}
+			v := catalogueView{Entry: e, Planned: plannedView{Memory: d.Memory, Expansion: d.DequantiseRate, HostToDevice: d.HostToDevice, Peer: d.Peer, Spread: d.Spread}}
 			v.Planned.Kernels, v.Planned.Dequantise, v.Planned.ComputeInt8 = d.KernelRates, d.Dequantise.ByName(), d.ComputeInt8
 			peaks := make([]string, len(e.Peaks))
 			for i, p := range e.Peaks {
@@ -76,7 +76,7 @@ distorch devices -o json`,
 				memory = bytesize.Memory(e.Memory)
 			}
 			views = append(views, v)
-			rows = append(rows, []string{e.Name, e.Title, memory, output.Rate(e.Memrate, "B"), strings.Join(peaks, ", "), e.PCIe.String(), e.Source})
+			rows = append(rows, []string{e.Name, e.Title, memory, output.Rate(e.MemoryBandwidth, "B"), strings.Join(peaks, ", "), e.PCIe.String(), e.Source})
 		}
 		if *format != output.Table {
 			return output.Write(env.Stdout, *format, views)

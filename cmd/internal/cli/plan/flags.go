@@ -67,7 +67,7 @@ func (f *planFlags) applyTo(cmd *cobra.Command, spec *pb.DeploymentSpec) error {
 		if err != nil {
 			return cmdutil.UsageError(err)
 		}
-		spec.Objective = o.Word()
+		spec.Objective = o.Format()
 	}
 	if cmd.Flags().Changed("numerics") {
 		if err := cmdutil.CheckChoice("numerics", f.numerics); err != nil {
@@ -123,7 +123,7 @@ func planError(err error) error {
 	var hasCode *cmdutil.ExitError
 	var manual *planner.ManualError
 	var nowhere *placement.InfeasibleError
-	var misfit *placement.MisfitError
+	var misfit *placement.StageTooLargeError
 	switch {
 	case err == nil, errors.As(err, &hasCode):
 		return err

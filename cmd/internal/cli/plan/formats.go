@@ -146,7 +146,7 @@ func (f *planFlags) planFormatOf(cmd *cobra.Command, spec *pb.DeploymentSpec, m 
 		return v, nil
 	}
 	v.Fits, v.Step, v.Nodes = true, placed.Plan.StepSeconds, planner.Nodes(placed.Plan)
-	if placed.Problem.Budget.Cuts() > 0 {
+	if placed.Problem.Budget.Truncations() > 0 {
 		v.CutShort = []string{planner.CutPlan}
 	}
 	return v, nil

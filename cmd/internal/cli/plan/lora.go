@@ -63,7 +63,7 @@ func completeModels(cmd *cobra.Command, first planner.Model, spec *pb.Deployment
 		names = append(names, l.GetName())
 	}
 	for i := range models {
-		own := slices.DeleteFunc(slices.Clone(spec.GetLoras()), func(l *pb.LoRA) bool { return experts.Meant(l.GetName(), names) == 1-i })
+		own := slices.DeleteFunc(slices.Clone(spec.GetLoras()), func(l *pb.LoRA) bool { return experts.ForLoRA(l.GetName(), names) == 1-i })
 		if models[i], err = addLoRAs(models[i], own); err != nil {
 			return nil, err
 		}

@@ -121,9 +121,9 @@ func (f *planFlags) question(cmd *cobra.Command, spec *pb.DeploymentSpec, m plan
 	}
 	c := placement.Constraints{
 		Exclude: spec.GetExcludes(), Reserve: placement.Bytes(spec.GetReserveBytes()), KV: spec.GetKv(),
-		Fit: cmp.Or(placement.Fit(strings.ToLower(spec.GetFit())), placement.FitFallback), Numerics: numerics, SameRows: numerics == placement.NumericsOne,
+		Fit: cmp.Or(placement.Fit(strings.ToLower(spec.GetFit())), placement.FitFallback), Numerics: numerics, BitIdentical: numerics == placement.NumericsOne,
 	}
-	c.Cut(split)
+	c.SetSplit(split)
 	for _, p := range spec.GetPins() {
 		c.Pins = append(c.Pins, placement.Pin{Node: p.GetNode(), Ranged: true, First: int(p.GetFirstBlock()), Count: int(p.GetBlocks())})
 	}

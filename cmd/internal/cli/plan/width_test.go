@@ -22,7 +22,7 @@ func TestPlanTablesFitTheTerminal(t *testing.T) {
 	t.Parallel()
 	const columns = 80
 	stage := view.Stage{Node: "attic", Stage: report.Stage{
-		Seat: report.Seat{Device: "cuda:0", Class: "native/1/bf16", PeakBytes: 25_600_000, Compute: 0.348}, FirstBlock: 12, Blocks: 44, Tail: true, Hop: 0.00267,
+		DeviceAssignment: report.DeviceAssignment{Device: "cuda:0", Class: "native/1/bf16", PeakBytes: 25_600_000, Compute: 0.348}, FirstBlock: 12, Blocks: 44, Tail: true, Hop: 0.00267,
 	}}
 	view := planview.Plan{ModelName: "demo", DType: "bf16", Stages: []view.Stage{stage}}
 	const file = "examples/clusters/workshop-eight-hosts.yaml"

@@ -125,7 +125,7 @@ func (v *Plan) Write(w io.Writer) error {
 		}
 		rows = append(rows, []string{
 			number, s.Node, s.Devices(), s.Span(), weights, bytesize.Memory(s.PeakBytes),
-			output.Seconds(s.Compute), output.Seconds(s.Expand), output.Seconds(s.Hop), s.Class,
+			output.Seconds(s.Compute), output.Seconds(s.Dequantise), output.Seconds(s.Hop), s.Class,
 		})
 	}
 	// the line of the forecast sums up what is left out, and the last one is about numerics
@@ -167,7 +167,7 @@ func (v *Plan) Write(w io.Writer) error {
 	}
 	f := v.Forecast
 	p.Line("forecast %s %s: compute %s, dequantising %s, transfers %s, waiting %s; %s with CFG; loading %s", output.Seconds(f.Step), v.per(),
-		output.Seconds(f.Compute), output.Seconds(f.Expand), output.Seconds(f.Hop), output.Seconds(f.Waiting), output.Seconds(f.Pair), output.Seconds(f.Load))
+		output.Seconds(f.Compute), output.Seconds(f.Dequantise), output.Seconds(f.Hop), output.Seconds(f.Waiting), output.Seconds(f.Pair), output.Seconds(f.Load))
 	if v.ComfyUIAlone != nil {
 		p.Line("%s", strings.TrimSpace(v.ComfyUIAlone.Line()))
 	}

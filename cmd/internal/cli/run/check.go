@@ -272,7 +272,7 @@ func (v *checkView) line() string {
 		if !s.EqualBits {
 			differing++
 		}
-		if s.Unlike > worst.Unlike || s.Unlike == worst.Unlike && s.Relative > worst.Relative {
+		if s.NonFiniteMismatches > worst.NonFiniteMismatches || s.NonFiniteMismatches == worst.NonFiniteMismatches && s.Relative > worst.Relative {
 			worst = s
 		}
 	}

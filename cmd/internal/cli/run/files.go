@@ -124,7 +124,7 @@ func encodeLatent(r sampler.Request, latent []float32, facts map[string]string) 
 	x := parts["x"]
 	delete(parts, "x")
 	outside := append([]float32{}, x.Values...)
-	r.Model.Latent.Out(1, outside)
+	r.Model.Latent.ToVAE(1, outside)
 	metadata := map[string]string{
 		"model": r.Model.Name, "seed": fmt.Sprint(r.Seed), "steps": fmt.Sprint(r.Steps), "cfg": fmt.Sprint(r.CFG),
 		"guidance": fmt.Sprint(r.Guidance), "scheduler": string(r.Scheduler),

@@ -433,7 +433,7 @@ func (f *runFlags) readImageInputs(r *sampler.Request) error {
 		}
 		r.References = append(r.References, l)
 	}
-	most := r.Model.References.Most
+	most := r.Model.References.Max
 	if len(f.references) > 0 && most == 0 {
 		return cmdutil.UsageError(fmt.Errorf("--reference: %s takes no references; remove the flag", r.Model.Variant))
 	}
@@ -441,9 +441,9 @@ func (f *runFlags) readImageInputs(r *sampler.Request) error {
 		return cmdutil.UsageError(fmt.Errorf("--reference is given %d times, but the model takes at most %d", len(f.references), most))
 	}
 	switch {
-	case len(f.inputs) == 0 && r.Model.Beside.Channels > 0:
+	case len(f.inputs) == 0 && r.Model.Concat.Channels > 0:
 		return cmdutil.UsageError(fmt.Errorf("%s needs an input image; give --input FILE", r.Model.Variant))
-	case len(f.inputs) > 0 && r.Model.Beside.Channels == 0 && len(r.Model.Given) == 0:
+	case len(f.inputs) > 0 && r.Model.Concat.Channels == 0 && len(r.Model.VisualInputs) == 0:
 		return cmdutil.UsageError(fmt.Errorf("--input: %s takes no input files; remove the flag", r.Model.Variant))
 	}
 	var err error
