@@ -12,8 +12,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/distorch/distorch/internal/models/sentencepiece"
 	"github.com/distorch/distorch/model/checkpoint"
+	"github.com/distorch/distorch/model/sentencepiece"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport/identity"
 )

@@ -15,10 +15,10 @@ import (
 
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/internal/base/comfyfolders"
-	"github.com/distorch/distorch/internal/models/taehv"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/lora"
 	"github.com/distorch/distorch/model/naming"
+	"github.com/distorch/distorch/model/taehv"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )

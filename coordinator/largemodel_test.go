@@ -15,7 +15,7 @@ import (
 	"testing"
 
 	"github.com/distorch/distorch/coordinator/reconcile"
-	"github.com/distorch/distorch/internal/models/recording"
+	"github.com/distorch/distorch/model/recording"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"

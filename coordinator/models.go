@@ -15,10 +15,10 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/coordinator/reconcile"
-	"github.com/distorch/distorch/internal/models/streamdemo"
-	"github.com/distorch/distorch/internal/models/taehv"
 	"github.com/distorch/distorch/model/lora"
 	"github.com/distorch/distorch/model/naming"
+	"github.com/distorch/distorch/model/streamdemo"
+	"github.com/distorch/distorch/model/taehv"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

@@ -14,7 +14,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/blocktables"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/coordinator/internal/specs"
-	"github.com/distorch/distorch/internal/models/recording"
+	"github.com/distorch/distorch/model/recording"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"

@@ -11,9 +11,9 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/coordinator/internal/specs"
 	"github.com/distorch/distorch/coordinator/internal/streamer"
-	"github.com/distorch/distorch/internal/models/streamdemo"
-	"github.com/distorch/distorch/internal/models/taehv"
 	"github.com/distorch/distorch/model/naming"
+	"github.com/distorch/distorch/model/streamdemo"
+	"github.com/distorch/distorch/model/taehv"
 	"github.com/distorch/distorch/store"
 )
 

@@ -6,8 +6,8 @@ package coordinator
 import (
 	"testing"
 
-	"github.com/distorch/distorch/internal/models/taehv"
 	"github.com/distorch/distorch/model/arch"
+	"github.com/distorch/distorch/model/taehv"
 )
 
 func TestADecodersNameMustMatchItsLatentSpace(t *testing.T) {

@@ -10,10 +10,10 @@ import (
 	"fmt"
 	"maps"
 
-	"github.com/distorch/distorch/internal/models/causal"
-	"github.com/distorch/distorch/internal/models/taehv"
+	"github.com/distorch/distorch/model/causal"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/model/graph"
+	"github.com/distorch/distorch/model/taehv"
 	"github.com/distorch/distorch/model/tensor"
 )
 

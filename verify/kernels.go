@@ -7,8 +7,8 @@ import (
 	"slices"
 
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/models/linear"
 	"github.com/distorch/distorch/model/graph"
+	"github.com/distorch/distorch/model/linear"
 )
 
 // kernelTolerance returns the relative error that the layout's kernels may cause in a model, or 0 if

@@ -13,10 +13,10 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/agent/stage"
-	"github.com/distorch/distorch/internal/models/linear"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/graph"
+	"github.com/distorch/distorch/model/linear"
 	"github.com/distorch/distorch/model/lora"
 	"github.com/distorch/distorch/model/tensor"
 )

@@ -27,7 +27,7 @@ import (
 	"github.com/distorch/distorch/agent/rowtest"
 	"github.com/distorch/distorch/agent/stage"
 	"github.com/distorch/distorch/agent/stage/stagetest"
-	"github.com/distorch/distorch/internal/models/codedstate"
+	"github.com/distorch/distorch/model/codedstate"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/graph/shares"
 	"github.com/distorch/distorch/model/tensor"

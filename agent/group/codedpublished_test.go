@@ -7,8 +7,8 @@ import (
 	"errors"
 	"testing"
 
-	"github.com/distorch/distorch/internal/models/codedstate"
 	"github.com/distorch/distorch/model/arch"
+	"github.com/distorch/distorch/model/codedstate"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/graph/shares"

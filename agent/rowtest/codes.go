@@ -7,8 +7,8 @@ import (
 	"context"
 
 	"github.com/distorch/distorch/agent/engine"
-	"github.com/distorch/distorch/internal/models/linear"
 	"github.com/distorch/distorch/model/graph"
+	"github.com/distorch/distorch/model/linear"
 	"github.com/distorch/distorch/model/tensor"
 )
 

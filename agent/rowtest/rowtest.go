@@ -20,9 +20,9 @@ import (
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/models/linear"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/graph/shares"
+	"github.com/distorch/distorch/model/linear"
 	"github.com/distorch/distorch/model/tensor"
 )
 

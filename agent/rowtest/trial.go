@@ -14,8 +14,8 @@ import (
 	"slices"
 
 	"github.com/distorch/distorch/agent/engine"
-	"github.com/distorch/distorch/internal/models/linear"
 	"github.com/distorch/distorch/model/graph"
+	"github.com/distorch/distorch/model/linear"
 	"github.com/distorch/distorch/model/quantised"
 	"github.com/distorch/distorch/model/tensor"
 )

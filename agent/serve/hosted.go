@@ -16,7 +16,7 @@ import (
 	"github.com/distorch/distorch/agent/internal/statetable"
 	"github.com/distorch/distorch/agent/stage"
 	"github.com/distorch/distorch/agent/stagecore"
-	"github.com/distorch/distorch/internal/models/causal"
+	"github.com/distorch/distorch/model/causal"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
 )

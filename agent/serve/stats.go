@@ -12,7 +12,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/distorch/distorch/agent/offload"
-	"github.com/distorch/distorch/internal/models/recording"
+	"github.com/distorch/distorch/model/recording"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

@@ -8,8 +8,8 @@ import (
 	"slices"
 
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/models/linear"
 	"github.com/distorch/distorch/model/graph"
+	"github.com/distorch/distorch/model/linear"
 	"github.com/distorch/distorch/model/quantised"
 )
 

@@ -12,8 +12,8 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/distorch/distorch/agent/engine"
-	"github.com/distorch/distorch/internal/models/recording"
 	"github.com/distorch/distorch/model/graph"
+	"github.com/distorch/distorch/model/recording"
 )
 
 // errNeedsRecording is the error of a run without a graph on a stage of a recorded model.

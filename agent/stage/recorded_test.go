@@ -18,10 +18,10 @@ import (
 	"github.com/distorch/distorch/agent/engine/torch/torchtest"
 	"github.com/distorch/distorch/agent/offload"
 	"github.com/distorch/distorch/agent/stage"
-	"github.com/distorch/distorch/internal/models/recording"
 	"github.com/distorch/distorch/internal/testing/recordedtest"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/graph"
+	"github.com/distorch/distorch/model/recording"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
 )

@@ -8,9 +8,9 @@ import (
 	"testing"
 
 	"github.com/distorch/distorch/agent/stage"
-	"github.com/distorch/distorch/internal/models/causal"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/arch/wan"
+	"github.com/distorch/distorch/model/causal"
 )
 
 // PyTorch pads a product of fewer than four rows, so a short text needs more temporary memory than a longer one.

@@ -18,12 +18,12 @@ import (
 	"github.com/distorch/distorch/agent/internal/stepcache"
 	"github.com/distorch/distorch/agent/offload"
 	"github.com/distorch/distorch/internal/base/longlock"
-	"github.com/distorch/distorch/internal/models/linear"
-	"github.com/distorch/distorch/internal/models/recording"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/footprint"
 	"github.com/distorch/distorch/model/graph"
+	"github.com/distorch/distorch/model/linear"
+	"github.com/distorch/distorch/model/recording"
 	"github.com/distorch/distorch/model/tensor"
 )
 

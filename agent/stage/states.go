@@ -11,7 +11,7 @@ import (
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/internal/statetable"
-	"github.com/distorch/distorch/internal/models/causal"
+	"github.com/distorch/distorch/model/causal"
 	"github.com/distorch/distorch/model/footprint"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"

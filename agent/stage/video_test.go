@@ -14,8 +14,8 @@ import (
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/stage"
-	"github.com/distorch/distorch/internal/models/causal"
 	"github.com/distorch/distorch/model/arch"
+	"github.com/distorch/distorch/model/causal"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/safetensors"

@@ -8,7 +8,7 @@ import (
 
 	"github.com/distorch/distorch/agent/offload"
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/models/linear"
+	"github.com/distorch/distorch/model/linear"
 	"github.com/distorch/distorch/model/tensor"
 )
 

@@ -17,9 +17,9 @@ import (
 
 	"github.com/rogpeppe/go-internal/testscript"
 
-	"github.com/distorch/distorch/internal/models/streamdemo"
 	"github.com/distorch/distorch/internal/testing/cluster"
 	"github.com/distorch/distorch/model/safetensors"
+	"github.com/distorch/distorch/model/streamdemo"
 	"github.com/distorch/distorch/model/tensor"
 )
 

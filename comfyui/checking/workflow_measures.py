@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import torch
 
-# These equal the constants of the Go package internal/models/quality, which judges the other comparisons.
+# These equal the constants of the Go package model/quality, which judges the other comparisons.
 MIN_NOT_VISIBLE_DB, MIN_SLIGHTLY_VISIBLE_DB, REGION_MARGIN_DB, REGION_PIXELS, DIFFERENCE_GAIN = 40, 30, 10, 16, 8
 CLEARLY_VISIBLE = "clearly_visible"
 MIN_SPEEDUP = 1.1  # a smaller gain of a single measurement may be noise

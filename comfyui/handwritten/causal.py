@@ -24,7 +24,7 @@ from ..remote import Forward, RemoteModel, Row, Run, gather
 
 SAMPLER = "sample_ar_video"
 OTHER_SAMPLER = "a causal model without Sampler AR Video"
-HEADER = struct.Struct("<16s16s16sIII")  # causal.Header of internal/models/causal
+HEADER = struct.Struct("<16s16s16sIII")  # causal.Header of model/causal
 NO_STATE = bytes(16)
 MAX_REPLAYS = 8  # for one forward
 NOT_ONE_CALL = (

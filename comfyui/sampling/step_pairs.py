@@ -5,7 +5,7 @@
 
 ComfyUI's own sampler runs, with a denoiser that evaluates the model calls after the first step in pairs. The second
 input of a pair is extrapolated with the latest derivative. The pairs are fixed, so the output does not depend on
-whether the two calls overlap. internal/models/parallelsteps has the same algorithm for `distorch run`.
+whether the two calls overlap. model/parallelsteps has the same algorithm for `distorch run`.
 """
 
 from __future__ import annotations

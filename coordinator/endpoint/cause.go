@@ -6,8 +6,8 @@ package endpoint
 import (
 	"errors"
 
-	"github.com/distorch/distorch/internal/models/causal"
-	"github.com/distorch/distorch/internal/models/recording"
+	"github.com/distorch/distorch/model/causal"
+	"github.com/distorch/distorch/model/recording"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
 )

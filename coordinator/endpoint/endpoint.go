@@ -47,8 +47,8 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/fileversion"
 	"github.com/distorch/distorch/internal/base/spool"
 	"github.com/distorch/distorch/internal/event"
-	"github.com/distorch/distorch/internal/models/recording"
 	"github.com/distorch/distorch/model/graph"
+	"github.com/distorch/distorch/model/recording"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
 )

@@ -17,7 +17,7 @@ import (
 	"github.com/distorch/distorch/internal/base/nodename"
 	"github.com/distorch/distorch/internal/base/spool"
 	"github.com/distorch/distorch/internal/event"
-	"github.com/distorch/distorch/internal/models/causal"
+	"github.com/distorch/distorch/model/causal"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

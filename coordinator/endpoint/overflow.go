@@ -10,7 +10,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/distorch/distorch/internal/models/recording"
+	"github.com/distorch/distorch/model/recording"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )

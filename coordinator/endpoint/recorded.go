@@ -9,8 +9,8 @@ import (
 	"fmt"
 	"sync"
 
-	"github.com/distorch/distorch/internal/models/recording"
 	"github.com/distorch/distorch/model/graph"
+	"github.com/distorch/distorch/model/recording"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )

@@ -17,7 +17,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/internal/activity"
 	"github.com/distorch/distorch/coordinator/runcore"
-	"github.com/distorch/distorch/internal/models/causal"
+	"github.com/distorch/distorch/model/causal"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/transport"
 )

@@ -4,9 +4,9 @@
 package reconcile
 
 import (
-	"github.com/distorch/distorch/internal/models/recording"
 	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/model/graph"
+	"github.com/distorch/distorch/model/recording"
 	"github.com/distorch/distorch/placement"
 )
 

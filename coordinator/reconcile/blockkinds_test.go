@@ -8,7 +8,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/distorch/distorch/internal/models/recording"
+	"github.com/distorch/distorch/model/recording"
 	"github.com/distorch/distorch/model/tensor"
 )
 

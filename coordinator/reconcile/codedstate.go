@@ -6,7 +6,7 @@ package reconcile
 import (
 	"fmt"
 
-	"github.com/distorch/distorch/internal/models/codedstate"
+	"github.com/distorch/distorch/model/codedstate"
 )
 
 // WithCodedState returns a model with its graph rewritten for the coded state exchange, or m itself for

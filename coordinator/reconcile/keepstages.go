@@ -8,8 +8,8 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/distorch/distorch/internal/models/recording"
 	"github.com/distorch/distorch/model/graph"
+	"github.com/distorch/distorch/model/recording"
 	"github.com/distorch/distorch/placement"
 )
 

@@ -10,8 +10,8 @@ import (
 	"slices"
 
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/models/linear"
 	"github.com/distorch/distorch/internal/planner/arithmetic"
+	"github.com/distorch/distorch/model/linear"
 	"github.com/distorch/distorch/placement"
 )
 

@@ -8,9 +8,9 @@ import (
 	"slices"
 
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/models/linear"
-	"github.com/distorch/distorch/internal/models/recording"
 	"github.com/distorch/distorch/internal/planner/arithmetic"
+	"github.com/distorch/distorch/model/linear"
+	"github.com/distorch/distorch/model/recording"
 	"github.com/distorch/distorch/placement"
 )
 

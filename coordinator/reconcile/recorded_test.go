@@ -11,7 +11,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/distorch/distorch/internal/models/recording"
+	"github.com/distorch/distorch/model/recording"
 	"github.com/distorch/distorch/model/tensor"
 )
 

@@ -8,8 +8,8 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/distorch/distorch/internal/models/causal"
 	"github.com/distorch/distorch/internal/planner/streamplan"
+	"github.com/distorch/distorch/model/causal"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/placement"
 )

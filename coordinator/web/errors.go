@@ -16,7 +16,7 @@ import (
 	"github.com/distorch/distorch/coordinator"
 	"github.com/distorch/distorch/coordinator/endpoint"
 	"github.com/distorch/distorch/internal/base/plaintext"
-	"github.com/distorch/distorch/internal/models/causal"
+	"github.com/distorch/distorch/model/causal"
 )
 
 // Code names what went wrong, for programs.

@@ -20,12 +20,12 @@ import (
 	"github.com/distorch/distorch/coordinator"
 	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/internal/specs"
-	"github.com/distorch/distorch/internal/models/taehv"
 	"github.com/distorch/distorch/internal/problems"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/graph/wire"
+	"github.com/distorch/distorch/model/taehv"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )

@@ -18,8 +18,8 @@ import (
 
 	"github.com/distorch/distorch/coordinator"
 	"github.com/distorch/distorch/coordinator/endpoint"
-	"github.com/distorch/distorch/internal/models/recording"
 	"github.com/distorch/distorch/model/graph"
+	"github.com/distorch/distorch/model/recording"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"

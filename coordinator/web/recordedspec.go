@@ -10,7 +10,7 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/coordinator"
-	"github.com/distorch/distorch/internal/models/recording"
+	"github.com/distorch/distorch/model/recording"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

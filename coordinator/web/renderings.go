@@ -7,7 +7,7 @@ import (
 	"encoding/json"
 	"net/http"
 
-	"github.com/distorch/distorch/internal/models/quality"
+	"github.com/distorch/distorch/model/quality"
 	"github.com/distorch/distorch/model/tensor"
 )
 

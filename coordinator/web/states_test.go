@@ -9,7 +9,7 @@ import (
 	"testing"
 
 	"github.com/distorch/distorch/coordinator/endpoint"
-	"github.com/distorch/distorch/internal/models/causal"
+	"github.com/distorch/distorch/model/causal"
 )
 
 func TestMissingStateHasItsOwnCode(t *testing.T) {

@@ -8,8 +8,8 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/distorch/distorch/internal/models/parallelsteps"
 	"github.com/distorch/distorch/internal/planner/workflow"
+	"github.com/distorch/distorch/model/parallelsteps"
 	"github.com/distorch/distorch/placement"
 )
 

@@ -16,9 +16,9 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/models/recording"
 	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/internal/planner/workflow"
+	"github.com/distorch/distorch/model/recording"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/catalogue"
 	"github.com/distorch/distorch/placement/cluster"

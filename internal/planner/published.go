@@ -8,10 +8,10 @@ import (
 	"fmt"
 	"maps"
 
-	"github.com/distorch/distorch/internal/models/codedstate"
 	"github.com/distorch/distorch/internal/planner/arithmetic"
 	"github.com/distorch/distorch/internal/planner/statecost"
 	"github.com/distorch/distorch/model/arch"
+	"github.com/distorch/distorch/model/codedstate"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/blocktable"

@@ -11,8 +11,8 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/distorch/distorch/internal/models/recording"
 	"github.com/distorch/distorch/internal/planner/arithmetic"
+	"github.com/distorch/distorch/model/recording"
 	"github.com/distorch/distorch/model/tensor"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/whatif"

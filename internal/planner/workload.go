@@ -12,7 +12,7 @@ import (
 	"strings"
 	"sync"
 
-	"github.com/distorch/distorch/internal/models/causal"
+	"github.com/distorch/distorch/model/causal"
 	"github.com/distorch/distorch/model/families"
 )
 

@@ -22,7 +22,7 @@ const (
 	// CachesDim is the free dimension that counts the videos whose caches a stage reserves.
 	CachesDim = "caches"
 	// HeaderInput is the per-step input [HeaderLength] f32 that names the content of the caches. The head
-	// copies it to the travelling value HeaderTravel. Package internal/models/causal defines its elements.
+	// copies it to the travelling value HeaderTravel. Package model/causal defines its elements.
 	HeaderInput  = "state"
 	HeaderTravel = "state.header"
 	HeaderLength = 60

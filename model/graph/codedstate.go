@@ -16,7 +16,7 @@ import (
 const StateOpSet = 7
 
 // StateCopyPrefix begins the name of each value of a run's state that is a decoded copy of some tokens.
-// Package internal/models/codedstate adds these values.
+// Package model/codedstate adds these values.
 const StateCopyPrefix = "state_copy."
 
 // IsStateCopy reports whether the named value of a run's state is a decoded copy.

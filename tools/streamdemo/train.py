@@ -19,7 +19,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-# internal/models/streamdemo has the same settings, and the words in the same order.
+# model/streamdemo has the same settings, and the words in the same order.
 SIDE, WINDOW, TEXT_WIDTH = 64, 3, 16
 SIGMAS = torch.tensor([1.0, 0.6, 0.4, 0.2])
 PALETTE = torch.tensor([[0.95, 0.25, 0.25], [0.98, 0.85, 0.2], [0.25, 0.85, 0.35], [0.25, 0.5, 1.0]])
@@ -361,7 +361,7 @@ def train(net: Model | Decoder, steps: int, out: Path, checkpoint: Path | None) 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("part", choices=["model", "decoder"])
-    parser.add_argument("--out", type=Path, default=Path("internal/models/streamdemo"), help="folder for the weights")
+    parser.add_argument("--out", type=Path, default=Path("model/streamdemo"), help="folder for the weights")
     parser.add_argument("--steps", type=int, help="default: as for the embedded weights")
     parser.add_argument("--checkpoint", type=Path, help="file to save to, and to resume from")
     args = parser.parse_args()

@@ -15,8 +15,8 @@ import (
 	"github.com/distorch/distorch/agent/engine/torch"
 	"github.com/distorch/distorch/agent/engine/torch/torchtest"
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/models/linear"
 	"github.com/distorch/distorch/model/graph"
+	"github.com/distorch/distorch/model/linear"
 	"github.com/distorch/distorch/model/tensor"
 )
 

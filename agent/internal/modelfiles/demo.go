@@ -10,8 +10,8 @@ import (
 	"slices"
 
 	"github.com/distorch/distorch/internal/base/wholefile"
-	"github.com/distorch/distorch/internal/models/streamdemo"
 	"github.com/distorch/distorch/model/naming"
+	"github.com/distorch/distorch/model/streamdemo"
 )
 
 // offerDemo writes the files of a built-in demo to Folders.BuiltIn if one of the names asks for

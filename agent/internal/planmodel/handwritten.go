@@ -10,8 +10,8 @@ import (
 
 	"github.com/distorch/distorch/agent/catalog"
 	"github.com/distorch/distorch/agent/internal/modelfiles"
-	"github.com/distorch/distorch/internal/models/codedstate"
 	"github.com/distorch/distorch/model/arch"
+	"github.com/distorch/distorch/model/codedstate"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/graph/wire"

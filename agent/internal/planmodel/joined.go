@@ -9,8 +9,8 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/distorch/distorch/internal/models/recording"
 	"github.com/distorch/distorch/model/checkpoint"
+	"github.com/distorch/distorch/model/recording"
 	"github.com/distorch/distorch/model/tensor"
 )
 

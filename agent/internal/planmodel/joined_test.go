@@ -9,9 +9,9 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/distorch/distorch/internal/models/recording"
 	"github.com/distorch/distorch/internal/testing/recordedtest"
 	"github.com/distorch/distorch/model/checkpoint"
+	"github.com/distorch/distorch/model/recording"
 	"github.com/distorch/distorch/model/safetensors"
 )
 

@@ -11,10 +11,10 @@ import (
 
 	"github.com/distorch/distorch/agent/internal/modelfiles"
 	"github.com/distorch/distorch/agent/stage"
-	"github.com/distorch/distorch/internal/models/recording"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/graph"
+	"github.com/distorch/distorch/model/recording"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )

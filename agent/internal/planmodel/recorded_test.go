@@ -17,8 +17,8 @@ import (
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/internal/modelfiles"
 	"github.com/distorch/distorch/agent/internal/tensorcache"
-	"github.com/distorch/distorch/internal/models/recording"
 	"github.com/distorch/distorch/internal/testing/recordedtest"
+	"github.com/distorch/distorch/model/recording"
 	"github.com/distorch/distorch/model/safetensors"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )

@@ -17,7 +17,7 @@ import (
 	"github.com/distorch/distorch/agent/calibration"
 	"github.com/distorch/distorch/agent/feedback"
 	"github.com/distorch/distorch/agent/serve"
-	"github.com/distorch/distorch/internal/models/recording"
+	"github.com/distorch/distorch/model/recording"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )

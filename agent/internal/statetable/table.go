@@ -16,7 +16,7 @@ import (
 	"math"
 	"slices"
 
-	"github.com/distorch/distorch/internal/models/causal"
+	"github.com/distorch/distorch/model/causal"
 )
 
 // ErrInvalid is wrapped by the error of a forward that contradicts its state. A replay does not help.

@@ -10,8 +10,8 @@ import (
 	"slices"
 
 	"github.com/distorch/distorch/bench/internal/harness"
-	"github.com/distorch/distorch/internal/models/parallelsteps"
 	"github.com/distorch/distorch/model/demo"
+	"github.com/distorch/distorch/model/parallelsteps"
 	"github.com/distorch/distorch/model/sampling"
 )
 

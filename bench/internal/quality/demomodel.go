@@ -14,8 +14,8 @@ import (
 	"sync"
 
 	"github.com/distorch/distorch/bench/internal/synthetic"
-	"github.com/distorch/distorch/internal/models/codedstate"
 	"github.com/distorch/distorch/model/arch"
+	"github.com/distorch/distorch/model/codedstate"
 	"github.com/distorch/distorch/model/demo"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/model/graph"

@@ -15,7 +15,7 @@ import (
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/base/network"
-	"github.com/distorch/distorch/internal/models/codedstate"
+	"github.com/distorch/distorch/model/codedstate"
 )
 
 // limitedNetwork limits the rate at which each accepted connection is read.

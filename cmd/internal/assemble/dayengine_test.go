@@ -7,8 +7,8 @@ import (
 	"context"
 
 	"github.com/distorch/distorch/agent/engine"
-	"github.com/distorch/distorch/internal/models/recording"
 	"github.com/distorch/distorch/model/graph"
+	"github.com/distorch/distorch/model/recording"
 	"github.com/distorch/distorch/model/tensor"
 )
 

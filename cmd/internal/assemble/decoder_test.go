@@ -13,9 +13,9 @@ import (
 
 	"github.com/distorch/distorch/agent/catalog"
 	"github.com/distorch/distorch/cmd/internal/sampler"
-	"github.com/distorch/distorch/internal/models/causal"
-	"github.com/distorch/distorch/internal/models/taehv"
+	"github.com/distorch/distorch/model/causal"
 	"github.com/distorch/distorch/model/safetensors"
+	"github.com/distorch/distorch/model/taehv"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"

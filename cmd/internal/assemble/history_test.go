@@ -12,8 +12,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/distorch/distorch/internal/models/quality"
 	"github.com/distorch/distorch/internal/testing/cluster"
+	"github.com/distorch/distorch/model/quality"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

@@ -20,7 +20,7 @@ import (
 	"github.com/distorch/distorch/agent/stage"
 	"github.com/distorch/distorch/agent/stage/stagetest"
 	"github.com/distorch/distorch/coordinator/endpoint"
-	"github.com/distorch/distorch/internal/models/causal"
+	"github.com/distorch/distorch/model/causal"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )

@@ -10,7 +10,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/distorch/distorch/internal/models/streamdemo"
+	"github.com/distorch/distorch/model/streamdemo"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

@@ -15,9 +15,9 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/distorch/distorch/internal/models/streamdemo"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/sampling"
+	"github.com/distorch/distorch/model/streamdemo"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )

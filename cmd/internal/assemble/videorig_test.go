@@ -24,7 +24,7 @@ import (
 	"github.com/distorch/distorch/agent/measure"
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/internal/base/network"
-	"github.com/distorch/distorch/internal/models/streamdemo"
+	"github.com/distorch/distorch/model/streamdemo"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )

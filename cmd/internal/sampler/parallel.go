@@ -7,7 +7,7 @@ import (
 	"slices"
 
 	"github.com/distorch/distorch/coordinator/numerics"
-	"github.com/distorch/distorch/internal/models/parallelsteps"
+	"github.com/distorch/distorch/model/parallelsteps"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

@@ -226,7 +226,7 @@ class Menu(unittest.TestCase):
 class DemoCluster(test_cluster.Cluster):
     def write_models(self):
         """Writes the demo without its mark, so that the cluster depends on the loader's input."""
-        demo = pathlib.Path(test_cluster.ROOT, "internal/models/streamdemo/stream-demo.safetensors")
+        demo = pathlib.Path(test_cluster.ROOT, "model/streamdemo/stream-demo.safetensors")
         tensors, metadata = wire.unpack(bytearray(demo.read_bytes()))
         config = json.loads(metadata["config"])
         del config["transformer"]["causal_ar"]

@@ -18,7 +18,7 @@ from world import PACK, World
 
 LIMIT = 1e-4
 CAUSAL, UNMARKED = "causal.safetensors", "unmarked.safetensors"
-DECODER = PACK.parent / "internal/models/streamdemo/stream-demo-decoder.safetensors"
+DECODER = PACK.parent / "model/streamdemo/stream-demo-decoder.safetensors"
 ENCODER = "random_umt5.safetensors"
 STEPS, TEXT = 4, "a fox in snow"
 LORA = "LoraLoaderModelOnly", {"lora_name": "causal_lora.safetensors", "strength_model": 0.8}

@@ -106,7 +106,7 @@ class Measures(unittest.TestCase):
     def test_thresholds_equal_the_coordinators(self):
         source = "".join(
             file.read_text(encoding="utf-8")
-            for file in pathlib.Path(__file__).parents[3].glob("internal/models/quality/*.go")
+            for file in pathlib.Path(__file__).parents[3].glob("model/quality/*.go")
         )
         for name in (
             "MIN_NOT_VISIBLE_DB",

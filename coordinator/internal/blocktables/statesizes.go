@@ -7,7 +7,7 @@ import (
 	"sync"
 	"weak"
 
-	"github.com/distorch/distorch/internal/models/recording"
+	"github.com/distorch/distorch/model/recording"
 	"github.com/distorch/distorch/model/tensor"
 )
 

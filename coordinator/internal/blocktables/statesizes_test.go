@@ -7,8 +7,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/distorch/distorch/internal/models/recording"
 	"github.com/distorch/distorch/internal/testing/recordedtest"
+	"github.com/distorch/distorch/model/recording"
 )
 
 func TestFitBindsAGraphOnce(t *testing.T) {

@@ -21,7 +21,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/coordinator/internal/live"
-	"github.com/distorch/distorch/internal/models/quality"
+	"github.com/distorch/distorch/model/quality"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )

@@ -6,7 +6,7 @@ package specs
 import (
 	"fmt"
 
-	"github.com/distorch/distorch/internal/models/codedstate"
+	"github.com/distorch/distorch/model/codedstate"
 	"github.com/distorch/distorch/placement"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )

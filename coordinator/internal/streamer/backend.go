@@ -13,7 +13,7 @@ import (
 	"context"
 	"errors"
 
-	"github.com/distorch/distorch/internal/models/causal"
+	"github.com/distorch/distorch/model/causal"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

@@ -11,7 +11,7 @@ import (
 	"maps"
 	"sync"
 
-	"github.com/distorch/distorch/internal/models/causal"
+	"github.com/distorch/distorch/model/causal"
 )
 
 // maxLosses is how often a cache may be lost during one forward.

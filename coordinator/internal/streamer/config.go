@@ -13,13 +13,13 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/distorch/distorch/internal/models/causal"
-	"github.com/distorch/distorch/internal/models/streamdemo"
-	"github.com/distorch/distorch/internal/models/taehv"
 	"github.com/distorch/distorch/internal/planner/streamplan"
 	"github.com/distorch/distorch/model/arch"
+	"github.com/distorch/distorch/model/causal"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/sampling"
+	"github.com/distorch/distorch/model/streamdemo"
+	"github.com/distorch/distorch/model/taehv"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )

@@ -8,7 +8,7 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/distorch/distorch/internal/models/causal"
+	"github.com/distorch/distorch/model/causal"
 	"github.com/distorch/distorch/model/tensor"
 )
 

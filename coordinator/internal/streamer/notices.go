@@ -8,7 +8,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/distorch/distorch/internal/models/streamdemo"
+	"github.com/distorch/distorch/model/streamdemo"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/internal/base/backoff"
-	"github.com/distorch/distorch/internal/models/taehv"
 	"github.com/distorch/distorch/model/sampling"
+	"github.com/distorch/distorch/model/taehv"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

@@ -14,7 +14,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/distorch/distorch/internal/models/taehv"
+	"github.com/distorch/distorch/model/taehv"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

@@ -16,7 +16,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/distorch/distorch/internal/models/causal"
+	"github.com/distorch/distorch/model/causal"
 	"github.com/distorch/distorch/model/sampling"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )

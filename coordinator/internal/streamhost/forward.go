@@ -19,7 +19,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/modelcache"
 	"github.com/distorch/distorch/coordinator/internal/streamer"
 	"github.com/distorch/distorch/coordinator/numerics"
-	"github.com/distorch/distorch/internal/models/causal"
+	"github.com/distorch/distorch/model/causal"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )

@@ -16,7 +16,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/distorch/distorch/coordinator/internal/streamer"
-	"github.com/distorch/distorch/internal/models/taehv"
+	"github.com/distorch/distorch/model/taehv"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

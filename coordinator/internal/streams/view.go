@@ -7,7 +7,7 @@ import (
 	"fmt"
 
 	"github.com/distorch/distorch/coordinator/internal/streamer"
-	"github.com/distorch/distorch/internal/models/streamdemo"
+	"github.com/distorch/distorch/model/streamdemo"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

@@ -12,10 +12,10 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/models/causal"
 	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/internal/planner/arithmetic"
 	"github.com/distorch/distorch/internal/planner/header"
+	"github.com/distorch/distorch/model/causal"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/blocktable"
 	"github.com/distorch/distorch/placement/catalogue"

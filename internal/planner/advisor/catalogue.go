@@ -11,9 +11,9 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/models/causal"
 	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/internal/planner/validation"
+	"github.com/distorch/distorch/model/causal"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/blocktable"
 	"github.com/distorch/distorch/placement/catalogue"

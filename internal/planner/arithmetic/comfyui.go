@@ -11,7 +11,7 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/models/linear"
+	"github.com/distorch/distorch/model/linear"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/report"
 )

@@ -6,11 +6,11 @@ package arithmetic_test
 import (
 	"testing"
 
-	"github.com/distorch/distorch/internal/models/linear"
 	"github.com/distorch/distorch/internal/planner/arithmetic"
 	"github.com/distorch/distorch/model/arch"
 	fluxarch "github.com/distorch/distorch/model/arch/flux"
 	"github.com/distorch/distorch/model/graph"
+	"github.com/distorch/distorch/model/linear"
 	"github.com/distorch/distorch/model/tensor"
 	"github.com/distorch/distorch/placement"
 )

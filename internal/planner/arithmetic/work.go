@@ -14,8 +14,8 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/models/linear"
 	"github.com/distorch/distorch/model/graph"
+	"github.com/distorch/distorch/model/linear"
 	"github.com/distorch/distorch/model/quantised"
 	"github.com/distorch/distorch/model/tensor"
 	"github.com/distorch/distorch/placement"

@@ -4,7 +4,7 @@
 package streamplan
 
 import (
-	"github.com/distorch/distorch/internal/models/taehv"
+	"github.com/distorch/distorch/model/taehv"
 	"github.com/distorch/distorch/placement"
 )
 

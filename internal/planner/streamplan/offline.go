@@ -8,11 +8,11 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/distorch/distorch/internal/models/causal"
-	"github.com/distorch/distorch/internal/models/taehv"
 	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/internal/planner/header"
 	"github.com/distorch/distorch/model/arch"
+	"github.com/distorch/distorch/model/causal"
+	"github.com/distorch/distorch/model/taehv"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/cluster"
 	"github.com/distorch/distorch/placement/whatif"

@@ -8,8 +8,8 @@ import (
 	"fmt"
 	"maps"
 
-	"github.com/distorch/distorch/internal/models/causal"
 	"github.com/distorch/distorch/internal/planner"
+	"github.com/distorch/distorch/model/causal"
 	"github.com/distorch/distorch/placement"
 )
 

@@ -7,9 +7,9 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/distorch/distorch/internal/models/causal"
-	"github.com/distorch/distorch/internal/models/taehv"
+	"github.com/distorch/distorch/model/causal"
 	"github.com/distorch/distorch/model/naming"
+	"github.com/distorch/distorch/model/taehv"
 )
 
 // maxPathParts is the number of a path's last parts that may identify a model.

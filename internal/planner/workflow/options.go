@@ -9,7 +9,7 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/models/recording"
+	"github.com/distorch/distorch/model/recording"
 	"github.com/distorch/distorch/placement"
 )
 

@@ -11,7 +11,7 @@ import (
 )
 
 // The state header has one element per byte. It ends with three little-endian numbers of frames: the chunk's
-// position, the committed frames and the cached frames (see internal/models/causal).
+// position, the committed frames and the cached frames (see model/causal).
 const (
 	numberBytes = 4
 	maxByte     = 255

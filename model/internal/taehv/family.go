@@ -3,7 +3,7 @@
 
 // Package taehv defines the decoder of TAEHV, a tiny video autoencoder, for the latents of WAN.
 //
-// model/families imports it. Clients use internal/models/taehv.
+// model/families imports it. Clients use model/taehv.
 //
 // A file is detected by the names of its first memory block and its last layer. Its encoder is ignored.
 package taehv

@@ -3125,7 +3125,7 @@ func (x *LoRA) GetContent() string {
 // RecordedModel describes a deployment that runs graphs which a client records.
 type RecordedModel struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Blocks        []byte                 `protobuf:"bytes,1,opt,name=blocks,proto3" json:"blocks,omitempty"`                           // the block table, as package internal/models/recording encodes it
+	Blocks        []byte                 `protobuf:"bytes,1,opt,name=blocks,proto3" json:"blocks,omitempty"`                           // the block table, as package model/recording encodes it
 	Files         []*RecordedFile        `protobuf:"bytes,2,rep,name=files,proto3" json:"files,omitempty"`                             // in the order of the table
 	Part          string                 `protobuf:"bytes,3,opt,name=part,proto3" json:"part,omitempty"`                               // diffusion, text_encoder, vae, clip_vision, controlnet, model_patch, upscale_model
 	BlockNames    []string               `protobuf:"bytes,4,rep,name=block_names,json=blockNames,proto3" json:"block_names,omitempty"` // only in a status, which omits the table

@@ -29,7 +29,7 @@ const (
 // QualityReport is one comparison. The coordinator keeps the newest ones in etcd.
 type QualityReport struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Measurement   []byte                 `protobuf:"bytes,1,opt,name=measurement,proto3" json:"measurement,omitempty"`               // JSON of quality.Measurement, in package internal/models/quality
+	Measurement   []byte                 `protobuf:"bytes,1,opt,name=measurement,proto3" json:"measurement,omitempty"`               // JSON of quality.Measurement, in package model/quality
 	UnixNanos     int64                  `protobuf:"varint,2,opt,name=unix_nanos,json=unixNanos,proto3" json:"unix_nanos,omitempty"` // when the coordinator received it; ignored in a request
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

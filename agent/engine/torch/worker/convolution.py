@@ -3,7 +3,7 @@
 """Convolutions of recorded graphs on the GPUs that gpu_rules.py lists.
 
 Without cuDNN, PyTorch unfolds the input, which takes 9 times its size for a 3x3 kernel and 27 times for 3x3x3. A plan
-reserves the size of the input, the weight and the result (allowance in internal/models/recording/piece.go). Such a
+reserves the size of the input, the weight and the result (allowance in model/recording/piece.go). Such a
 convolution is therefore computed in strips. Their size depends only on the shapes, so the output is reproducible.
 """
 

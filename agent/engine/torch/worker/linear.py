@@ -2,7 +2,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Fused kernels for linear layers whose weights stay in their stored format: int8, fp8, mxfp8 and nvfp4.
 
-The Go package internal/models/linear decides which layers use them, and has the same layout of a packed weight: the
+The Go package model/linear decides which layers use them, and has the same layout of a packed weight: the
 codes, the scales per row or block, and three float32 scalars. Rows of codes are padded with zeros, so that the kernels
 accept any number of output features. No scale depends on more than one row of the input, so token shares do not change
 the output.

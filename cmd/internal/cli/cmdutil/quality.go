@@ -11,7 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/distorch/distorch/cmd/internal/client"
-	"github.com/distorch/distorch/internal/models/quality"
+	"github.com/distorch/distorch/model/quality"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

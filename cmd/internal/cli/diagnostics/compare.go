@@ -20,8 +20,8 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/output"
-	"github.com/distorch/distorch/internal/models/quality"
 	"github.com/distorch/distorch/model/compare"
+	"github.com/distorch/distorch/model/quality"
 	byposition "github.com/distorch/distorch/model/source"
 )
 

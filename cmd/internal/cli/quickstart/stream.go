@@ -16,7 +16,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/open"
 	"github.com/distorch/distorch/cmd/internal/cli/stream"
 	"github.com/distorch/distorch/cmd/internal/output"
-	"github.com/distorch/distorch/internal/models/streamdemo"
+	"github.com/distorch/distorch/model/streamdemo"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

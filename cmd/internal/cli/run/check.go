@@ -20,8 +20,8 @@ import (
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/cmd/internal/sampler"
 	"github.com/distorch/distorch/internal/base/nodename"
-	"github.com/distorch/distorch/internal/models/quality"
 	"github.com/distorch/distorch/model/compare"
+	"github.com/distorch/distorch/model/quality"
 	"github.com/distorch/distorch/placement"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )

@@ -14,7 +14,7 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/sampler"
-	"github.com/distorch/distorch/internal/models/quality"
+	"github.com/distorch/distorch/model/quality"
 )
 
 // comparisonFiles are the files that --compare writes.

@@ -6,7 +6,7 @@ package run
 import (
 	"github.com/distorch/distorch/cmd/internal/sampler"
 	"github.com/distorch/distorch/coordinator/view"
-	"github.com/distorch/distorch/internal/models/parallelsteps"
+	"github.com/distorch/distorch/model/parallelsteps"
 	"github.com/distorch/distorch/placement"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )

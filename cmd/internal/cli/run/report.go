@@ -18,7 +18,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/sampler"
 	"github.com/distorch/distorch/internal/base/bytesize"
 	"github.com/distorch/distorch/internal/base/nodename"
-	"github.com/distorch/distorch/internal/models/parallelsteps"
+	"github.com/distorch/distorch/model/parallelsteps"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

@@ -19,7 +19,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/cmd/internal/sampler"
 	"github.com/distorch/distorch/internal/base/protocol"
-	"github.com/distorch/distorch/internal/models/quality"
+	"github.com/distorch/distorch/model/quality"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

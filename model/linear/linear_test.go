@@ -8,8 +8,8 @@ import (
 	"testing"
 
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/models/linear"
 	"github.com/distorch/distorch/model/graph"
+	"github.com/distorch/distorch/model/linear"
 	"github.com/distorch/distorch/model/quantised"
 	"github.com/distorch/distorch/model/tensor"
 )
