@@ -9,10 +9,10 @@ import (
 
 	"github.com/distorch/distorch/coordinator/internal/specs"
 	"github.com/distorch/distorch/coordinator/reconcile"
-	"github.com/distorch/distorch/internal/planner/header"
 	"github.com/distorch/distorch/model/graph/wire"
 	"github.com/distorch/distorch/model/quantised"
 	"github.com/distorch/distorch/model/tensor"
+	"github.com/distorch/distorch/placement/planner/header"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

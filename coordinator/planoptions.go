@@ -9,8 +9,8 @@ import (
 	"fmt"
 
 	"github.com/distorch/distorch/coordinator/reconcile"
-	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/planner"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

@@ -13,11 +13,11 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/internal/base/comfyfolders"
-	"github.com/distorch/distorch/internal/planner"
-	"github.com/distorch/distorch/internal/planner/routes"
 	"github.com/distorch/distorch/model/naming"
 	"github.com/distorch/distorch/model/tensor"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/planner"
+	"github.com/distorch/distorch/placement/planner/routes"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )

@@ -1,9 +1,9 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
-"""Prints internal/planner/workflow/sizes.go: the sizes and work of text encoders and VAEs.
+"""Prints placement/planner/workflow/sizes.go: the sizes and work of text encoders and VAEs.
 
     PYTHON comfyui/tests/part_sizes.py COMFYUI_DIR | sed -n '/^.. Copyright/,$p' |
-        gofmt > internal/planner/workflow/sizes.go
+        gofmt > placement/planner/workflow/sizes.go
 
 It builds ComfyUI's own classes on PyTorch's meta device, counts their parameters, and traces a decoding.
 """

@@ -4,10 +4,10 @@
 package reconcile
 
 import (
-	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/recording"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/planner"
 )
 
 // groupBlocks clusters the blocks of a recorded model into a few kinds, and rewrites its tables, which have

@@ -8,10 +8,10 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/distorch/distorch/internal/planner/header"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/arch/wan"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/planner/header"
 )
 
 // causalCluster returns a cluster with a plain WAN 1.3B, and a spec for its causal variant. The weights take

@@ -6,10 +6,10 @@ package reconcile
 import (
 	"slices"
 
-	"github.com/distorch/distorch/internal/planner"
-	"github.com/distorch/distorch/internal/planner/arithmetic"
-	"github.com/distorch/distorch/internal/planner/workflow"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/planner"
+	"github.com/distorch/distorch/placement/planner/arithmetic"
+	"github.com/distorch/distorch/placement/planner/workflow"
 )
 
 // maxComparedNodes is the size of a cluster up to which a plan has ComfyUI's forecast for every node.

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/distorch/distorch/internal/planner"
+	"github.com/distorch/distorch/placement/planner"
 )
 
 func TestEqualMachinesPreferThatOfComfyUI(t *testing.T) {

@@ -10,12 +10,12 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/distorch/distorch/internal/planner/arithmetic"
 	"github.com/distorch/distorch/model/footprint"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/blocktable"
+	"github.com/distorch/distorch/placement/planner/arithmetic"
 )
 
 // costTable describes a model at one workload for package placement, in both weight forms: packed for the

@@ -8,9 +8,9 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/model/graph/shares"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/planner"
 	"github.com/distorch/distorch/placement/report"
 )
 

@@ -10,11 +10,11 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/model/tensor"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/planner"
 )
 
 // The rates of a household's PCs, in bytes per second.

@@ -9,8 +9,8 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/distorch/distorch/internal/planner/arithmetic"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/planner/arithmetic"
 )
 
 // basePlacement returns the properties of a node for package placement that do not depend on the model.

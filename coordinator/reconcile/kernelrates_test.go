@@ -9,7 +9,7 @@ import (
 	"testing"
 
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/planner"
+	"github.com/distorch/distorch/placement/planner"
 )
 
 // proposeInt8 plans an int8 file on one GPU whose int8 kernel is five times as fast as its reference, after an edit of

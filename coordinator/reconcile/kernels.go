@@ -10,9 +10,9 @@ import (
 	"slices"
 
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/planner/arithmetic"
 	"github.com/distorch/distorch/model/linear"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/planner/arithmetic"
 )
 
 // A deployment chooses its kernels once for each class of devices, and every later plan carries

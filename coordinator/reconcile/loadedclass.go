@@ -8,8 +8,8 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/distorch/distorch/internal/planner/workflow"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/planner/workflow"
 )
 
 // preferLoadedClass keeps a deployment with placement.NumericsOne in its numerics class when a request changes its

@@ -10,12 +10,12 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/internal/event"
-	"github.com/distorch/distorch/internal/planner/statecost"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/graph/shares"
 	"github.com/distorch/distorch/model/tensor"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/blocktable"
+	"github.com/distorch/distorch/placement/planner/statecost"
 )
 
 // Member is one of several devices that compute a stage together. It holds weights of all the stage's blocks.

@@ -8,9 +8,9 @@ import (
 	"path"
 	"slices"
 
-	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/planner"
 )
 
 // maxMemoryTrials limits the placements that one Step spends, over all deployments, on finding out how much

@@ -10,10 +10,10 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/numeric"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/planner"
 )
 
 // ReasonFailed rejects a node that reported a failure.

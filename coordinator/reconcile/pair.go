@@ -7,9 +7,9 @@ import (
 	"path"
 	"slices"
 
-	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/planner"
 )
 
 // stepsPerTurn is the number of steps that one model of a pair typically runs before the other takes over:

@@ -9,10 +9,10 @@ import (
 	"path"
 	"slices"
 
-	"github.com/distorch/distorch/internal/planner"
-	"github.com/distorch/distorch/internal/planner/workflow"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/planner"
+	"github.com/distorch/distorch/placement/planner/workflow"
 )
 
 // partPlacement restricts a cache entry to the devices that suit its workflow. Nil restricts nothing.

@@ -9,10 +9,10 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/tensor"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/planner"
 )
 
 // workflowSetup describes a fast PC with 24 GB on its GPU, a weak one with 12 GB, and a workflow. Each part is a FLUX

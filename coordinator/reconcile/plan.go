@@ -5,8 +5,8 @@ package reconcile
 
 import (
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/planner"
 	"github.com/distorch/distorch/placement/report"
 )
 

@@ -9,11 +9,11 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/lora"
 	"github.com/distorch/distorch/model/tensor"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/planner"
 )
 
 func askPlanner(t *testing.T, c *cluster, spec Spec, opt planner.Options, stored placement.DType) *Proposal {

@@ -10,12 +10,12 @@ import (
 	"slices"
 
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/planner"
-	"github.com/distorch/distorch/internal/planner/arithmetic"
-	"github.com/distorch/distorch/internal/planner/routes"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/planner"
+	"github.com/distorch/distorch/placement/planner/arithmetic"
+	"github.com/distorch/distorch/placement/planner/routes"
 	"github.com/distorch/distorch/placement/whatif"
 )
 

@@ -14,10 +14,10 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/distorch/distorch/internal/planner"
-	"github.com/distorch/distorch/internal/planner/routes"
 	"github.com/distorch/distorch/placement"
 	clusterfile "github.com/distorch/distorch/placement/cluster"
+	"github.com/distorch/distorch/placement/planner"
+	"github.com/distorch/distorch/placement/planner/routes"
 )
 
 // promptRig is a prompt of the ComfyUI on the first GPU of the PC den.

@@ -11,9 +11,6 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/planner"
-	"github.com/distorch/distorch/internal/planner/arithmetic"
-	"github.com/distorch/distorch/internal/planner/workflow"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/lora"
@@ -21,6 +18,9 @@ import (
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/allocation"
 	"github.com/distorch/distorch/placement/byhand"
+	"github.com/distorch/distorch/placement/planner"
+	"github.com/distorch/distorch/placement/planner/arithmetic"
+	"github.com/distorch/distorch/placement/planner/workflow"
 	"github.com/distorch/distorch/placement/report"
 )
 

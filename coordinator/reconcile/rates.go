@@ -8,10 +8,10 @@ import (
 	"slices"
 
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/planner/arithmetic"
 	"github.com/distorch/distorch/model/linear"
 	"github.com/distorch/distorch/model/recording"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/planner/arithmetic"
 )
 
 // withMeasuredRates gives c the uncorrected rates that a device measured for the deployment's dtype and size.

@@ -6,8 +6,8 @@ package reconcile
 import (
 	"slices"
 
-	"github.com/distorch/distorch/internal/planner/workflow"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/planner/workflow"
 )
 
 // IsGrouped reports whether each run of a plan needs several devices or nodes. They may compute one stage

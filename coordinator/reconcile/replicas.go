@@ -10,8 +10,8 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/distorch/distorch/internal/planner/workflow"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/planner/workflow"
 )
 
 // An on-demand replica is a further pipeline of a cache entry, on a device that its plan does not

@@ -6,8 +6,8 @@ package reconcile
 import (
 	"slices"
 
-	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/planner"
 	"github.com/distorch/distorch/placement/report"
 )
 

@@ -9,7 +9,7 @@ import (
 	"slices"
 
 	"github.com/distorch/distorch/internal/event"
-	"github.com/distorch/distorch/internal/planner/workflow"
+	"github.com/distorch/distorch/placement/planner/workflow"
 )
 
 // While a queue runs on several replicas, the diffusion model is never idle. A text encoder or VAE that needs its

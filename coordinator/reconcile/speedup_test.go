@@ -7,8 +7,8 @@ import (
 	"math"
 	"testing"
 
-	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/planner"
 )
 
 func TestSpeedupOverTheBestSingleNode(t *testing.T) {

@@ -7,8 +7,8 @@ import (
 	"math"
 	"testing"
 
-	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/planner"
 )
 
 // On a link that is too slow for K and V, the verdict offers state bits, and a deployment with them gets that plan.

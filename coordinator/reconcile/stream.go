@@ -8,10 +8,10 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/distorch/distorch/internal/planner/streamplan"
 	"github.com/distorch/distorch/model/causal"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/planner/streamplan"
 )
 
 // StreamRequest describes a stream. Both specs have complete workloads, except for the number of caches.

@@ -13,12 +13,12 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"github.com/google/go-cmp/cmp/cmpopts"
 
-	"github.com/distorch/distorch/internal/planner"
-	"github.com/distorch/distorch/internal/planner/header"
-	"github.com/distorch/distorch/internal/planner/workflow"
 	"github.com/distorch/distorch/model/families"
 	"github.com/distorch/distorch/model/tensor"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/planner"
+	"github.com/distorch/distorch/placement/planner/header"
+	"github.com/distorch/distorch/placement/planner/workflow"
 	"github.com/distorch/distorch/placement/whatif"
 )
 

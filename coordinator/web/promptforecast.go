@@ -7,7 +7,7 @@ import (
 	"context"
 	"net/http"
 
-	"github.com/distorch/distorch/internal/planner/routes"
+	"github.com/distorch/distorch/placement/planner/routes"
 )
 
 // promptForecaster is the part of Control that forecasts the routes of a prompt.

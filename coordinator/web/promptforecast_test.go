@@ -12,7 +12,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/distorch/distorch/internal/planner/routes"
+	"github.com/distorch/distorch/placement/planner/routes"
 )
 
 const promptForecastPath = "/v1/prompt-forecast"

@@ -8,8 +8,8 @@ import (
 
 	"github.com/distorch/distorch/coordinator"
 	"github.com/distorch/distorch/coordinator/internal/planning"
-	"github.com/distorch/distorch/internal/planner/advisor"
-	"github.com/distorch/distorch/internal/planner/workflow"
+	"github.com/distorch/distorch/placement/planner/advisor"
+	"github.com/distorch/distorch/placement/planner/workflow"
 )
 
 // whatIfRoutes returns the routes of the Planner view, and the comparison of a file, which shares their limits.

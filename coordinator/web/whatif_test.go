@@ -13,8 +13,8 @@ import (
 	"testing"
 
 	"github.com/distorch/distorch/coordinator/internal/planning"
-	"github.com/distorch/distorch/internal/planner/advisor"
 	"github.com/distorch/distorch/model/arch"
+	"github.com/distorch/distorch/placement/planner/advisor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

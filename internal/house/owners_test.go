@@ -53,7 +53,7 @@ func TestWiringOnly(t *testing.T) {
 // only the failure detector's packages touch quarantine records.
 func TestOwners(t *testing.T) {
 	owners := map[string][]string{
-		"placement.Place": {"placement", "bench", "internal/planner"},
+		"placement.Place": {"placement", "bench"},
 		"store.BlameKey":  {"coordinator/internal/monitor"},
 		// Package reconcile has a field of this name, for the records that quarantine has converted.
 		".Blames": {"store", "coordinator/internal/quarantine", "coordinator/reconcile"},

@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/bench/internal/harness"
-	"github.com/distorch/distorch/internal/planner/workflow"
+	"github.com/distorch/distorch/placement/planner/workflow"
 )
 
 // replicaTimes has the inputs of a forecast, in seconds.

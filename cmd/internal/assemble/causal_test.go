@@ -11,8 +11,8 @@ import (
 	"testing"
 
 	"github.com/distorch/distorch/agent/catalog"
-	"github.com/distorch/distorch/internal/planner/streamplan"
 	"github.com/distorch/distorch/model/streamdemo"
+	"github.com/distorch/distorch/placement/planner/streamplan"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )

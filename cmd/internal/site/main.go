@@ -18,7 +18,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/distorch/distorch/internal/planner/advisor"
+	"github.com/distorch/distorch/placement/planner/advisor"
 )
 
 const (

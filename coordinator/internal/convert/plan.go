@@ -13,9 +13,9 @@ import (
 	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/model/lora"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/planner"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )

@@ -13,7 +13,6 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/distorch/distorch/internal/planner/streamplan"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/causal"
 	"github.com/distorch/distorch/model/graph"
@@ -21,6 +20,7 @@ import (
 	"github.com/distorch/distorch/model/streamdemo"
 	"github.com/distorch/distorch/model/taehv"
 	"github.com/distorch/distorch/model/tensor"
+	"github.com/distorch/distorch/placement/planner/streamplan"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

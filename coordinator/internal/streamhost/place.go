@@ -19,7 +19,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/quarantine"
 	"github.com/distorch/distorch/coordinator/internal/streamer"
 	"github.com/distorch/distorch/coordinator/reconcile"
-	"github.com/distorch/distorch/internal/planner/streamplan"
+	"github.com/distorch/distorch/placement/planner/streamplan"
 	"github.com/distorch/distorch/store"
 )
 

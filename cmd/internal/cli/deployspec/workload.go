@@ -10,7 +10,7 @@ import (
 	"slices"
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
-	"github.com/distorch/distorch/internal/planner"
+	"github.com/distorch/distorch/placement/planner"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

@@ -16,9 +16,9 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/deployspec"
 	"github.com/distorch/distorch/cmd/internal/cli/help"
 	"github.com/distorch/distorch/cmd/internal/output"
-	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/blocktable"
+	"github.com/distorch/distorch/placement/planner"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

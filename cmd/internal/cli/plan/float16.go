@@ -7,10 +7,10 @@ import (
 	"fmt"
 	"io"
 
-	"github.com/distorch/distorch/internal/planner"
-	"github.com/distorch/distorch/internal/planner/header"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/families"
+	"github.com/distorch/distorch/placement/planner"
+	"github.com/distorch/distorch/placement/planner/header"
 )
 
 // noteF16 warns if a plan in f16 is for a model that a cluster would refuse in that dtype.

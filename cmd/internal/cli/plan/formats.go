@@ -13,11 +13,11 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/output"
-	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/blocktable"
 	"github.com/distorch/distorch/placement/cluster"
+	"github.com/distorch/distorch/placement/planner"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

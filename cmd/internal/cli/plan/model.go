@@ -16,13 +16,13 @@ import (
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/coordinator"
 	"github.com/distorch/distorch/coordinator/reconcile"
-	"github.com/distorch/distorch/internal/planner"
-	"github.com/distorch/distorch/internal/planner/header"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/graph/wire"
 	"github.com/distorch/distorch/model/naming"
 	"github.com/distorch/distorch/placement/blocktable"
+	"github.com/distorch/distorch/placement/planner"
+	"github.com/distorch/distorch/placement/planner/header"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

@@ -20,10 +20,10 @@ import (
 	"github.com/distorch/distorch/coordinator"
 	"github.com/distorch/distorch/internal/base/devicename"
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/planner"
-	"github.com/distorch/distorch/internal/planner/arithmetic"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/cluster"
+	"github.com/distorch/distorch/placement/planner"
+	"github.com/distorch/distorch/placement/planner/arithmetic"
 	"github.com/distorch/distorch/placement/whatif"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )

@@ -9,8 +9,8 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/output"
-	"github.com/distorch/distorch/internal/planner"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/planner"
 	"github.com/distorch/distorch/placement/report"
 	"github.com/distorch/distorch/placement/whatif"
 )

@@ -21,11 +21,11 @@ import (
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/internal/base/bytesize"
-	"github.com/distorch/distorch/internal/planner"
-	"github.com/distorch/distorch/internal/planner/header"
-	"github.com/distorch/distorch/internal/planner/streamplan"
 	"github.com/distorch/distorch/model/taehv"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/planner"
+	"github.com/distorch/distorch/placement/planner/header"
+	"github.com/distorch/distorch/placement/planner/streamplan"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

@@ -6,8 +6,8 @@ package plan_test
 import (
 	"testing"
 
-	"github.com/distorch/distorch/internal/planner"
-	"github.com/distorch/distorch/internal/planner/workflow"
+	"github.com/distorch/distorch/placement/planner"
+	"github.com/distorch/distorch/placement/planner/workflow"
 )
 
 func TestPlanForecastsAWholeImage(t *testing.T) {

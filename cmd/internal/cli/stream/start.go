@@ -15,9 +15,9 @@ import (
 	"github.com/distorch/distorch/cmd/internal/cli/deployspec"
 	"github.com/distorch/distorch/cmd/internal/cli/help"
 	"github.com/distorch/distorch/cmd/internal/sampler"
-	"github.com/distorch/distorch/internal/planner/streamplan"
 	"github.com/distorch/distorch/model/lora"
 	"github.com/distorch/distorch/model/streamdemo"
+	"github.com/distorch/distorch/placement/planner/streamplan"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 

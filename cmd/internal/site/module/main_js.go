@@ -13,7 +13,7 @@ import (
 	"syscall/js"
 
 	"github.com/distorch/distorch/coordinator/reconcile"
-	"github.com/distorch/distorch/internal/planner/advisor"
+	"github.com/distorch/distorch/placement/planner/advisor"
 )
 
 func main() {
