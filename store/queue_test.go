@@ -12,8 +12,8 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"github.com/distorch/distorch/internal/farm/records"
 	distorchv1 "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/store/records"
 )
 
 func claimRecords(t *testing.T, s *Store, revision int64) *Queue {

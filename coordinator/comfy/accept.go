@@ -15,7 +15,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/promptcore"
 	"github.com/distorch/distorch/internal/farm/blobstore"
-	"github.com/distorch/distorch/internal/farm/records"
+	"github.com/distorch/distorch/store/records"
 )
 
 // maxRecordBytes bounds the record of a new prompt, which holds ids that the client chooses.

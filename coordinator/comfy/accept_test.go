@@ -13,7 +13,7 @@ import (
 	"testing/synctest"
 
 	"github.com/distorch/distorch/internal/farm/blobstore"
-	"github.com/distorch/distorch/internal/farm/records"
+	"github.com/distorch/distorch/store/records"
 )
 
 // stalledRecords is an empty database that confirms no write until isUp is closed.

@@ -14,7 +14,7 @@ import (
 
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/farm/batch"
-	"github.com/distorch/distorch/internal/farm/records"
+	"github.com/distorch/distorch/store/records"
 )
 
 const (

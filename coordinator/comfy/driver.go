@@ -13,7 +13,7 @@ import (
 	"github.com/distorch/distorch/coordinator/comfy/internal/promptcore"
 	"github.com/distorch/distorch/internal/base/panics"
 	"github.com/distorch/distorch/internal/event"
-	"github.com/distorch/distorch/internal/farm/records"
+	"github.com/distorch/distorch/store/records"
 )
 
 // driver owns the queued prompts. It feeds events to their state machines and performs the actions.

@@ -9,7 +9,7 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/distorch/distorch/internal/farm/records"
+	"github.com/distorch/distorch/store/records"
 )
 
 // Each delivered output of a queued prompt has a record of its own, which holds its "executed" message. One record

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/distorch/distorch/internal/farm/records"
+	"github.com/distorch/distorch/store/records"
 )
 
 func TestRecordsGrowLinearlyWithOutputs(t *testing.T) {

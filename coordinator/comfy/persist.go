@@ -13,8 +13,8 @@ import (
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/documents"
 	"github.com/distorch/distorch/coordinator/comfy/internal/promptcore"
-	"github.com/distorch/distorch/internal/farm/records"
 	"github.com/distorch/distorch/internal/farm/schedule"
+	"github.com/distorch/distorch/store/records"
 )
 
 // Keys of the queue's records. The prefixes are followed by a sequence number.

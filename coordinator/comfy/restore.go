@@ -16,7 +16,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/promptcore"
 	"github.com/distorch/distorch/internal/base/backoff"
-	"github.com/distorch/distorch/internal/farm/records"
+	"github.com/distorch/distorch/store/records"
 )
 
 const (

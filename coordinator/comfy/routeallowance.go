@@ -15,7 +15,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/internal/farm/queueview"
-	"github.com/distorch/distorch/internal/farm/records"
+	"github.com/distorch/distorch/store/records"
 )
 
 const (

@@ -27,7 +27,7 @@ import (
 	"github.com/distorch/distorch/internal/base/panics"
 	"github.com/distorch/distorch/internal/event"
 	"github.com/distorch/distorch/internal/farm/blobstore"
-	"github.com/distorch/distorch/internal/farm/records"
+	"github.com/distorch/distorch/store/records"
 )
 
 // Config is what a Server is made of. Zero values of the bounds stand for the defaults.

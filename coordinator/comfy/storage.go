@@ -15,7 +15,7 @@ import (
 	"github.com/distorch/distorch/coordinator/comfy/internal/documents"
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/farm/blobstore"
-	"github.com/distorch/distorch/internal/farm/records"
+	"github.com/distorch/distorch/store/records"
 )
 
 const (

@@ -22,7 +22,7 @@ import (
 
 	"github.com/distorch/distorch/internal/farm/blobstore"
 	"github.com/distorch/distorch/internal/farm/queueview"
-	"github.com/distorch/distorch/internal/farm/records"
+	"github.com/distorch/distorch/store/records"
 )
 
 // errHangs makes an operation of faultyStorage block until its context ends.

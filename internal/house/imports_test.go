@@ -31,7 +31,8 @@ var arrows = map[string][]string{
 	"agent/engine":                  {"agent/device", "model"},
 	"agent/stagecore":               {},
 	"transport":                     {"proto"},
-	"store":                         {"internal/farm", "proto", "transport/identity"}, // who wrote a key is told by its certificate
+	"store":                         {"proto", "transport/identity"}, // who wrote a key is told by its certificate
+	"store/records":                 {},
 	"placement":                     {"model"},
 	"model":                         {},
 	"model/graph/wire":              {"model", "proto"},

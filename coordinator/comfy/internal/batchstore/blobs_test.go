@@ -15,7 +15,7 @@ import (
 	"github.com/distorch/distorch/internal/farm/batch"
 	"github.com/distorch/distorch/internal/farm/blobcheck"
 	"github.com/distorch/distorch/internal/farm/blobstore"
-	"github.com/distorch/distorch/internal/farm/records"
+	"github.com/distorch/distorch/store/records"
 )
 
 // savedRecords holds the records that a Store writes.

@@ -13,7 +13,7 @@ import (
 
 	"github.com/distorch/distorch/internal/farm/batch"
 	"github.com/distorch/distorch/internal/farm/blobstore"
-	"github.com/distorch/distorch/internal/farm/records"
+	"github.com/distorch/distorch/store/records"
 )
 
 // Limits of the finished batches that are kept.

@@ -26,7 +26,7 @@ import (
 
 	"github.com/distorch/distorch/internal/farm/batch"
 	"github.com/distorch/distorch/internal/farm/blobstore"
-	"github.com/distorch/distorch/internal/farm/records"
+	"github.com/distorch/distorch/store/records"
 )
 
 // ErrNotFound means that no batch has the id.

@@ -10,7 +10,7 @@ import (
 
 	"github.com/distorch/distorch/internal/farm/batch"
 	"github.com/distorch/distorch/internal/farm/blobstore"
-	"github.com/distorch/distorch/internal/farm/records"
+	"github.com/distorch/distorch/store/records"
 )
 
 func check(t *testing.T, err error) {
