@@ -299,7 +299,7 @@ test-windows: ## the Windows build under Wine, which it installs into STORE; WIN
 # WEED=FILE names a SeaweedFS program that is installed already.
 WEED ?= $(CACHE)/seaweedfs/bin/weed
 test-s3: $(BIN)/distorch $(WEED) ## the blob store and three coordinators against a real S3 server on loopback
-	DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch $(GO) run ./test/s3 -weed '$(WEED)' $(GO) test -tags s3 -count=1 -p 1 ./internal/farm/blobstore ./test/s3
+	DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch $(GO) run ./test/s3 -weed '$(WEED)' $(GO) test -tags s3 -count=1 -p 1 ./coordinator/farm/blobstore ./test/s3
 
 $(CACHE)/seaweedfs/bin/weed:
 	@command -v micromamba >/dev/null || { echo 'make test-s3 needs SeaweedFS: WEED=FILE names its program, or put micromamba on the PATH and it is installed' >&2; exit 2; }

@@ -12,8 +12,8 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/distorch/distorch/coordinator/farm/batch"
 	"github.com/distorch/distorch/internal/base/plaintext"
-	"github.com/distorch/distorch/internal/farm/batch"
 )
 
 // batchDefinition is a validated batch. It is immutable, and its exported fields are stored as one blob.

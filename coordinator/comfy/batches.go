@@ -14,11 +14,11 @@ import (
 	"sync"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/batchstore"
+	"github.com/distorch/distorch/coordinator/farm/batch"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/farm/pyjson"
+	"github.com/distorch/distorch/coordinator/farm/queueview"
 	"github.com/distorch/distorch/internal/base/plaintext"
-	"github.com/distorch/distorch/internal/farm/batch"
-	"github.com/distorch/distorch/internal/farm/blobstore"
-	"github.com/distorch/distorch/internal/farm/pyjson"
-	"github.com/distorch/distorch/internal/farm/queueview"
 	"github.com/distorch/distorch/store/records"
 )
 

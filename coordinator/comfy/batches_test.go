@@ -13,8 +13,8 @@ import (
 	"testing"
 
 	"github.com/distorch/distorch/coordinator/comfy"
-	"github.com/distorch/distorch/internal/farm/batch"
-	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/farm/batch"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 	"github.com/distorch/distorch/store/records"
 )
 

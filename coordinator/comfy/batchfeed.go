@@ -12,8 +12,8 @@ import (
 	"time"
 	"uuid"
 
+	"github.com/distorch/distorch/coordinator/farm/batch"
 	"github.com/distorch/distorch/internal/base/backoff"
-	"github.com/distorch/distorch/internal/farm/batch"
 	"github.com/distorch/distorch/store/records"
 )
 

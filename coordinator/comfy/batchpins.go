@@ -6,7 +6,7 @@ package comfy
 import (
 	"maps"
 
-	"github.com/distorch/distorch/internal/farm/batch"
+	"github.com/distorch/distorch/coordinator/farm/batch"
 )
 
 // batchPin returns the entry under which a batch pins its files. It is never queued.

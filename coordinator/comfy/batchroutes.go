@@ -21,8 +21,8 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/batchstore"
+	"github.com/distorch/distorch/coordinator/farm/batch"
 	"github.com/distorch/distorch/internal/base/plaintext"
-	"github.com/distorch/distorch/internal/farm/batch"
 )
 
 const (

@@ -15,7 +15,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/documents"
-	"github.com/distorch/distorch/internal/farm/schedule"
+	"github.com/distorch/distorch/coordinator/farm/schedule"
 )
 
 // parallelReads is the number of blobs that one request reads at a time.

@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/promptcore"
-	"github.com/distorch/distorch/internal/farm/schedule"
+	"github.com/distorch/distorch/coordinator/farm/schedule"
 )
 
 // Orders of the queue, for Config.Order.

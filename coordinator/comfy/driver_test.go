@@ -18,9 +18,9 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/distorch/distorch/coordinator/farm/batch"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 	"github.com/distorch/distorch/internal/event"
-	"github.com/distorch/distorch/internal/farm/batch"
-	"github.com/distorch/distorch/internal/farm/blobstore"
 )
 
 // scriptedFarm has workers whose runs can be adopted, their stored results, and a server that can be

@@ -15,9 +15,9 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/distorch/distorch/coordinator/farm/batch"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 	"github.com/distorch/distorch/internal/event"
-	"github.com/distorch/distorch/internal/farm/batch"
-	"github.com/distorch/distorch/internal/farm/blobstore"
 )
 
 const simulatedWorkers = 2

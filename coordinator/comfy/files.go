@@ -16,7 +16,7 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 )
 
 // view is GET /view.

@@ -11,10 +11,10 @@ import (
 	"sync"
 	"time"
 
+	"github.com/distorch/distorch/coordinator/farm/queueview"
+	"github.com/distorch/distorch/coordinator/farm/schedule"
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/event"
-	"github.com/distorch/distorch/internal/farm/queueview"
-	"github.com/distorch/distorch/internal/farm/schedule"
 )
 
 const (

@@ -10,8 +10,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/distorch/distorch/internal/farm/blobcheck"
-	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/farm/blobcheck"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 )
 
 func TestFullStoreHoldsTheQueueUntilADownload(t *testing.T) {

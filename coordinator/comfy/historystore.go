@@ -13,7 +13,7 @@ import (
 	"sync"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/documents"
-	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 	"github.com/distorch/distorch/store/records"
 )
 

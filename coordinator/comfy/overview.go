@@ -12,9 +12,9 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/promptcore"
+	"github.com/distorch/distorch/coordinator/farm/queueview"
+	"github.com/distorch/distorch/coordinator/farm/schedule"
 	"github.com/distorch/distorch/internal/base/plaintext"
-	"github.com/distorch/distorch/internal/farm/queueview"
-	"github.com/distorch/distorch/internal/farm/schedule"
 )
 
 // Limits of GET /v1/queue.

@@ -15,7 +15,7 @@ import (
 	"testing"
 
 	"github.com/distorch/distorch/coordinator/comfy"
-	"github.com/distorch/distorch/internal/farm/batch"
+	"github.com/distorch/distorch/coordinator/farm/batch"
 )
 
 // uploadAs uploads an input of a batch and returns its stored name.

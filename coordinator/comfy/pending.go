@@ -8,7 +8,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/distorch/distorch/internal/farm/schedule"
+	"github.com/distorch/distorch/coordinator/farm/schedule"
 )
 
 const (

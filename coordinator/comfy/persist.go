@@ -13,7 +13,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/documents"
 	"github.com/distorch/distorch/coordinator/comfy/internal/promptcore"
-	"github.com/distorch/distorch/internal/farm/schedule"
+	"github.com/distorch/distorch/coordinator/farm/schedule"
 	"github.com/distorch/distorch/store/records"
 )
 

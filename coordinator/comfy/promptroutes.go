@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/promptcore"
-	"github.com/distorch/distorch/internal/farm/queueview"
+	"github.com/distorch/distorch/coordinator/farm/queueview"
 )
 
 // Sizes of a page of GET /v1/prompts.

@@ -8,7 +8,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/distorch/distorch/internal/farm/queueview"
+	"github.com/distorch/distorch/coordinator/farm/queueview"
 )
 
 // unansweredAfter is the age at which an open question is reported.

@@ -12,7 +12,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/documents"
 	"github.com/distorch/distorch/coordinator/comfy/internal/promptcore"
-	"github.com/distorch/distorch/internal/farm/schedule"
+	"github.com/distorch/distorch/coordinator/farm/schedule"
 )
 
 // entry is a pending or running prompt. It holds what its record has, and caches its body.

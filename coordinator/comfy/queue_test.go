@@ -14,7 +14,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/promptcore"
-	"github.com/distorch/distorch/internal/farm/schedule"
+	"github.com/distorch/distorch/coordinator/farm/schedule"
 )
 
 // TestQueueAgainstAList drives the queue with random operations beside a list that is

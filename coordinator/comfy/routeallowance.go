@@ -14,7 +14,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/distorch/distorch/internal/farm/queueview"
+	"github.com/distorch/distorch/coordinator/farm/queueview"
 	"github.com/distorch/distorch/store/records"
 )
 

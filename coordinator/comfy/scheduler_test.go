@@ -16,9 +16,9 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/farm/queueview"
 	"github.com/distorch/distorch/internal/event"
-	"github.com/distorch/distorch/internal/farm/blobstore"
-	"github.com/distorch/distorch/internal/farm/queueview"
 )
 
 // timedWorker is a worker that sleeps. The test may change it while the bubble is idle.

@@ -24,9 +24,9 @@ import (
 	"github.com/distorch/distorch/coordinator/comfy/internal/reply"
 	"github.com/distorch/distorch/coordinator/comfy/internal/userdata"
 	"github.com/distorch/distorch/coordinator/comfy/internal/validate"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 	"github.com/distorch/distorch/internal/base/panics"
 	"github.com/distorch/distorch/internal/event"
-	"github.com/distorch/distorch/internal/farm/blobstore"
 	"github.com/distorch/distorch/store/records"
 )
 

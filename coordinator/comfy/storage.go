@@ -13,8 +13,8 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/documents"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 	"github.com/distorch/distorch/internal/base/backoff"
-	"github.com/distorch/distorch/internal/farm/blobstore"
 	"github.com/distorch/distorch/store/records"
 )
 

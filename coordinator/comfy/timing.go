@@ -11,8 +11,8 @@ import (
 	"errors"
 	"time"
 
-	"github.com/distorch/distorch/internal/farm/blobstore"
-	"github.com/distorch/distorch/internal/farm/schedule"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/farm/schedule"
 )
 
 const (

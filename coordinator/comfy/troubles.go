@@ -11,9 +11,9 @@ import (
 	"strings"
 	"time"
 
-	"github.com/distorch/distorch/internal/farm/blobstore"
-	"github.com/distorch/distorch/internal/farm/queueview"
-	"github.com/distorch/distorch/internal/farm/schedule"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/farm/queueview"
+	"github.com/distorch/distorch/coordinator/farm/schedule"
 )
 
 // slowWriteDelay is how long a transaction may remain unconfirmed before the queue reports it.

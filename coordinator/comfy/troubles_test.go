@@ -20,8 +20,8 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"github.com/distorch/distorch/internal/farm/blobstore"
-	"github.com/distorch/distorch/internal/farm/queueview"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/farm/queueview"
 	"github.com/distorch/distorch/store/records"
 )
 

@@ -12,8 +12,8 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/validate"
+	"github.com/distorch/distorch/coordinator/farm/batch"
 	"github.com/distorch/distorch/internal/base/plaintext"
-	"github.com/distorch/distorch/internal/farm/batch"
 )
 
 // noWorkerYet is the type of the refusal of a prompt that may be valid. Its status is 503.

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/distorch/distorch/internal/farm/batch"
+	"github.com/distorch/distorch/coordinator/farm/batch"
 )
 
 // batchFarm answers with package batch's types, and with the status that the request's query asks for.

@@ -14,8 +14,8 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/coordinator"
+	"github.com/distorch/distorch/coordinator/farm/queueview"
 	"github.com/distorch/distorch/coordinator/internal/live"
-	"github.com/distorch/distorch/internal/farm/queueview"
 )
 
 const (

@@ -17,7 +17,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/coordinator/comfy/pool"
-	"github.com/distorch/distorch/internal/farm/queueview"
+	"github.com/distorch/distorch/coordinator/farm/queueview"
 	"github.com/distorch/distorch/internal/testing/comfyworker"
 )
 

@@ -17,12 +17,12 @@ var arrows = map[string][]string{
 	".":                             {}, // what the command carries of the root's files
 	"cmd":                           {".", "agent", "coordinator", "internal", "model", "placement", "proto", "store", "transport", "verify"},
 	"bench":                         {"agent", "coordinator", "internal", "model", "placement", "proto", "store", "transport"},
-	"test/chaos":                    {"internal/farm", "internal/testing", "model"},
+	"test/chaos":                    {"coordinator/farm", "internal/testing", "model"},
 	"test/comfyclients":             {"coordinator/comfy", "internal/testing"},
 	"test/footprint":                {"agent", "coordinator/reconcile", "model"},
-	"test":                          {"internal/farm", "internal/testing"},
+	"test":                          {"coordinator/farm", "internal/testing"},
 	"verify":                        {"agent", "model"},
-	"coordinator":                   {"internal/event", "internal/farm", "internal/problems", "model", "placement", "proto", "store", "transport"},
+	"coordinator":                   {"internal/event", "internal/problems", "model", "placement", "proto", "store", "transport"},
 	"coordinator/reconcile":         {"internal/event", "model", "placement"},
 	"coordinator/runcore":           {},
 	"coordinator/internal/health":   {},
@@ -40,7 +40,7 @@ var arrows = map[string][]string{
 	"internal/base":                 {},
 	"internal/build":                {},
 	"internal/event":                {"proto"},
-	"internal/farm":                 {},
+	"coordinator/farm":              {},
 	"internal/house":                {},
 	"internal/kernels":              {},
 	"internal/page":                 {},
@@ -72,7 +72,7 @@ var adapters = map[string]string{
 	"github.com/spf13/viper":          "cmd/internal/config",
 	"github.com/NVIDIA/go-nvml":       "agent/device",
 	"github.com/klauspost/compress":   "model/planes",
-	"github.com/minio":                "internal/farm/blobstore",
+	"github.com/minio":                "coordinator/farm/blobstore",
 	"github.com/prometheus":           "cmd/internal/metrics",
 }
 

@@ -21,8 +21,8 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 	"github.com/distorch/distorch/internal/base/backoff"
-	"github.com/distorch/distorch/internal/farm/blobstore"
 	"github.com/distorch/distorch/internal/testing/cluster"
 )
 

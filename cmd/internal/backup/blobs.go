@@ -18,9 +18,9 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/cmd/internal/blobs"
+	"github.com/distorch/distorch/coordinator/farm/blobcheck"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 	"github.com/distorch/distorch/internal/base/wholefile"
-	"github.com/distorch/distorch/internal/farm/blobcheck"
-	"github.com/distorch/distorch/internal/farm/blobstore"
 	"github.com/distorch/distorch/transport/identity"
 )
 

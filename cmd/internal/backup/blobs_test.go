@@ -13,7 +13,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 	"github.com/distorch/distorch/transport/identity"
 )
 

@@ -17,8 +17,8 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/distorch/distorch/internal/farm/blobcheck"
-	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/farm/blobcheck"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 )
 
 func TestDamageSurvivesARestore(t *testing.T) {

@@ -8,7 +8,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 )
 
 func TestOldSeriesKeepATombstone(t *testing.T) {

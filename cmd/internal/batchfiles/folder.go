@@ -16,8 +16,8 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/distorch/distorch/coordinator/farm/batch"
 	"github.com/distorch/distorch/internal/base/wholefile"
-	"github.com/distorch/distorch/internal/farm/batch"
 )
 
 // Names of the files that describe the results.

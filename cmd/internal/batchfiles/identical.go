@@ -6,7 +6,7 @@ package batchfiles
 import (
 	"fmt"
 
-	"github.com/distorch/distorch/internal/farm/batch"
+	"github.com/distorch/distorch/coordinator/farm/batch"
 )
 
 // FindIdentical returns the rows whose files all equal those of an earlier row that differs only in its

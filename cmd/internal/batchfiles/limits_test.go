@@ -11,7 +11,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/distorch/distorch/internal/farm/batch"
+	"github.com/distorch/distorch/coordinator/farm/batch"
 )
 
 func TestLargeValueFilesAreRefusedWhileTheyAreRead(t *testing.T) {

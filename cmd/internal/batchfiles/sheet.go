@@ -12,7 +12,7 @@ import (
 	"path"
 	"slices"
 
-	"github.com/distorch/distorch/internal/farm/batch"
+	"github.com/distorch/distorch/coordinator/farm/batch"
 )
 
 // promptsPerPage bounds the number of images that a browser holds for one page of the contact sheet.

@@ -19,8 +19,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/distorch/distorch/coordinator/farm/batch"
 	"github.com/distorch/distorch/internal/base/plaintext"
-	"github.com/distorch/distorch/internal/farm/batch"
 )
 
 const (

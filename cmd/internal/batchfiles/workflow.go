@@ -8,8 +8,8 @@ import (
 	"encoding/json"
 	"errors"
 
+	"github.com/distorch/distorch/coordinator/farm/pyjson"
 	"github.com/distorch/distorch/internal/base/plaintext"
-	"github.com/distorch/distorch/internal/farm/pyjson"
 )
 
 // ReadWorkflow returns the prompt in a workflow file as standard JSON, and its extra_data or nil. The file

@@ -12,7 +12,7 @@ import (
 	"path/filepath"
 
 	"github.com/distorch/distorch/cmd/internal/config"
-	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 )
 
 // Folder is the folder of the data directory that holds the folder store. It also holds caches and a secret.

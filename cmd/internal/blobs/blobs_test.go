@@ -17,8 +17,8 @@ import (
 	"testing"
 
 	"github.com/distorch/distorch/cmd/internal/config"
-	"github.com/distorch/distorch/internal/farm/blobcheck"
-	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/farm/blobcheck"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 )
 
 // fakeBucket is a folder that acts as a shared store and refuses one key.

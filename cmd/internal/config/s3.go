@@ -8,7 +8,7 @@ import (
 	"regexp"
 	"time"
 
-	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 )
 
 var bucketName = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{1,61}[A-Za-z0-9]$`)

@@ -13,9 +13,9 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/cmd/internal/blobs"
+	"github.com/distorch/distorch/coordinator/farm/blobcheck"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 	"github.com/distorch/distorch/internal/base/backoff"
-	"github.com/distorch/distorch/internal/farm/blobcheck"
-	"github.com/distorch/distorch/internal/farm/blobstore"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )

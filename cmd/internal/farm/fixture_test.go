@@ -20,9 +20,9 @@ import (
 	"google.golang.org/grpc/credentials"
 
 	"github.com/distorch/distorch/cmd/internal/config"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/base/network"
-	"github.com/distorch/distorch/internal/farm/blobstore"
 	"github.com/distorch/distorch/internal/testing/comfyworker"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"

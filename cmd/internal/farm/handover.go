@@ -12,7 +12,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 )
 
 // handOverQueue gives a new bucket the queue of this coordinator's folder, whose blobs it has received.

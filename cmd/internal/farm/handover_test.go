@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 )
 
 func TestHandOverQueue(t *testing.T) {

@@ -10,7 +10,7 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/distorch/distorch/internal/farm/queueview"
+	"github.com/distorch/distorch/coordinator/farm/queueview"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )

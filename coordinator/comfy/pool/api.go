@@ -24,9 +24,9 @@ import (
 
 	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/coordinator/comfy/internal/loopguard"
+	"github.com/distorch/distorch/coordinator/farm/pyjson"
 	"github.com/distorch/distorch/internal/base/network"
 	"github.com/distorch/distorch/internal/base/plaintext"
-	"github.com/distorch/distorch/internal/farm/pyjson"
 )
 
 // Size limits of a worker's responses.

@@ -21,8 +21,8 @@ import (
 
 	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/coordinator/comfy/internal/filestore"
-	"github.com/distorch/distorch/internal/farm/blobcheck"
-	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/farm/blobcheck"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 	"github.com/distorch/distorch/internal/testing/comfyworker"
 )
 

@@ -12,7 +12,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/coordinator/comfy/internal/filestore"
-	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 	"github.com/distorch/distorch/internal/testing/comfyworker"
 )
 

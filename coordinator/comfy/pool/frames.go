@@ -13,7 +13,7 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/coordinator/comfy"
-	"github.com/distorch/distorch/internal/farm/pyjson"
+	"github.com/distorch/distorch/coordinator/farm/pyjson"
 )
 
 // eventPreviewMetadata is the binary event of a preview that names its prompt.

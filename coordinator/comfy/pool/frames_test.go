@@ -18,7 +18,7 @@ import (
 	"github.com/coder/websocket"
 
 	"github.com/distorch/distorch/coordinator/comfy"
-	"github.com/distorch/distorch/internal/farm/pyjson"
+	"github.com/distorch/distorch/coordinator/farm/pyjson"
 	"github.com/distorch/distorch/internal/testing/comfyworker"
 )
 

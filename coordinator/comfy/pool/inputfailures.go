@@ -14,8 +14,8 @@ import (
 
 	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/coordinator/comfy/internal/filestore"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 	"github.com/distorch/distorch/internal/base/backoff"
-	"github.com/distorch/distorch/internal/farm/blobstore"
 )
 
 const (

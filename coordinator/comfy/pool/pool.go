@@ -20,8 +20,8 @@ import (
 
 	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/coordinator/comfy/internal/filestore"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 	"github.com/distorch/distorch/internal/event"
-	"github.com/distorch/distorch/internal/farm/blobstore"
 )
 
 // Defaults of Config.

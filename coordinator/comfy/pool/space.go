@@ -9,7 +9,7 @@ import (
 	"io"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/filestore"
-	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 )
 
 // CheckSpace implements comfy.Backend.

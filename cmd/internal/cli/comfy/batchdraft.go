@@ -19,8 +19,8 @@ import (
 	"github.com/distorch/distorch/cmd/internal/batchfiles"
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/coordinator/farm/batch"
 	"github.com/distorch/distorch/internal/base/plaintext"
-	"github.com/distorch/distorch/internal/farm/batch"
 )
 
 // maxLocalFileBytes bounds the workflow and a file of values.

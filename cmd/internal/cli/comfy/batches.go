@@ -14,7 +14,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
-	"github.com/distorch/distorch/internal/farm/batch"
+	"github.com/distorch/distorch/coordinator/farm/batch"
 )
 
 const batchesPath = "/v1/batches"

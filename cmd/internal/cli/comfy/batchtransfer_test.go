@@ -19,7 +19,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/batchfiles"
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/output"
-	"github.com/distorch/distorch/internal/farm/batch"
+	"github.com/distorch/distorch/coordinator/farm/batch"
 )
 
 // scriptedFarm returns the body of the answer to a request.

@@ -17,7 +17,7 @@ import (
 	"path/filepath"
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
-	"github.com/distorch/distorch/internal/farm/batch"
+	"github.com/distorch/distorch/coordinator/farm/batch"
 )
 
 // maxJSONUploadBytes is the size up to which a file is sent as JSON, the only form that 0.2.0-beta.2 accepts.

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/distorch/distorch/internal/farm/queueview"
+	"github.com/distorch/distorch/coordinator/farm/queueview"
 )
 
 func TestQueueTableUsesTheDispatchersClock(t *testing.T) {

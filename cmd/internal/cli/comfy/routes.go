@@ -11,7 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
-	"github.com/distorch/distorch/internal/farm/queueview"
+	"github.com/distorch/distorch/coordinator/farm/queueview"
 )
 
 func newComfyRoutes(env *cmdutil.Env) *cobra.Command {

@@ -14,8 +14,8 @@ import (
 	"github.com/distorch/distorch/cmd/internal/batchfiles"
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
 	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/coordinator/farm/batch"
 	"github.com/distorch/distorch/internal/base/backoff"
-	"github.com/distorch/distorch/internal/farm/batch"
 )
 
 // submitOptions are the flags of `comfy submit`.

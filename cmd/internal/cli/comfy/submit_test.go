@@ -16,7 +16,7 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/batchfiles"
 	"github.com/distorch/distorch/cmd/internal/output"
-	"github.com/distorch/distorch/internal/farm/batch"
+	"github.com/distorch/distorch/coordinator/farm/batch"
 )
 
 const draftWorkflow = `{"1":{"class_type":"Load","inputs":{"image":"cat.png [input]","text":"a.png","image_folder":"x"},"is_changed":NaN}}`

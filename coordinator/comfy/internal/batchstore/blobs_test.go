@@ -12,9 +12,9 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/distorch/distorch/internal/farm/batch"
-	"github.com/distorch/distorch/internal/farm/blobcheck"
-	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/farm/batch"
+	"github.com/distorch/distorch/coordinator/farm/blobcheck"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 	"github.com/distorch/distorch/store/records"
 )
 

@@ -8,8 +8,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/distorch/distorch/internal/farm/batch"
-	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/farm/batch"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 	"github.com/distorch/distorch/store/records"
 )
 

@@ -20,7 +20,7 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 )
 
 // ErrLost means that a document is missing or damaged, so that a retry cannot help.

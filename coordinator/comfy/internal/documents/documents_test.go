@@ -7,8 +7,8 @@ import (
 	"errors"
 	"testing"
 
-	"github.com/distorch/distorch/internal/farm/blobcheck"
-	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/farm/blobcheck"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 )
 
 func TestSweepAndDamage(t *testing.T) {

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/coordinator/comfy"
-	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 )
 
 func TestResultsStayUntilTheyAreDownloaded(t *testing.T) {

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/coordinator/comfy"
-	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 )
 
 // replacedGrace is how long a replacedFile is kept without a pin. A prompt pins its files just after it has bound them.

@@ -13,7 +13,7 @@ import (
 	"hash/crc32"
 	"io"
 
-	"github.com/distorch/distorch/internal/farm/blobcheck"
+	"github.com/distorch/distorch/coordinator/farm/blobcheck"
 )
 
 // BlockBytes is the unit in which a stored file is verified. It is part of the stored format.

@@ -8,7 +8,7 @@ import (
 	"errors"
 	"time"
 
-	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 )
 
 const (

@@ -18,8 +18,8 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/distorch/distorch/coordinator/comfy"
-	"github.com/distorch/distorch/internal/farm/blobcheck"
-	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/farm/blobcheck"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 )
 
 func blobFolder(t testing.TB, dir string) blobstore.Store {

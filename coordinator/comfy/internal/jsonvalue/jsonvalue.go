@@ -14,7 +14,7 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/jsonobject"
-	"github.com/distorch/distorch/internal/farm/pyjson"
+	"github.com/distorch/distorch/coordinator/farm/pyjson"
 )
 
 type (

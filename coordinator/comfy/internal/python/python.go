@@ -20,7 +20,7 @@ import (
 	"unicode/utf16"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/jsonvalue"
-	"github.com/distorch/distorch/internal/farm/pyjson"
+	"github.com/distorch/distorch/coordinator/farm/pyjson"
 )
 
 // Dict is a dict with string keys, in order.

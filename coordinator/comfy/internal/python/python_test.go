@@ -13,7 +13,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/jsonvalue"
-	"github.com/distorch/distorch/internal/farm/pyjson"
+	"github.com/distorch/distorch/coordinator/farm/pyjson"
 )
 
 func value(t testing.TB, text string) any {

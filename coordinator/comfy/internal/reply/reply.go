@@ -11,7 +11,7 @@ import (
 	"io"
 	"net/http"
 
-	"github.com/distorch/distorch/internal/farm/pyjson"
+	"github.com/distorch/distorch/coordinator/farm/pyjson"
 )
 
 // JSON writes JSON as Python does, with NaN and Infinity.

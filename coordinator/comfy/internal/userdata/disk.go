@@ -19,8 +19,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/distorch/distorch/internal/farm/blobcheck"
-	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/farm/blobcheck"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 )
 
 // disk is a local folder whose files have checksums. It is safe for concurrent use.

@@ -17,7 +17,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 )
 
 const (

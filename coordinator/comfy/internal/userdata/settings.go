@@ -14,7 +14,7 @@ import (
 	"github.com/distorch/distorch/coordinator/comfy/internal/jsonvalue"
 	"github.com/distorch/distorch/coordinator/comfy/internal/python"
 	"github.com/distorch/distorch/coordinator/comfy/internal/reply"
-	"github.com/distorch/distorch/internal/farm/pyjson"
+	"github.com/distorch/distorch/coordinator/farm/pyjson"
 )
 
 const settingsFile = "comfy.settings.json"

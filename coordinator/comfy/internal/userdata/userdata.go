@@ -15,7 +15,7 @@ import (
 	"sync"
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/jsonvalue"
-	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 )
 
 // Config has a Store's storage, and the rules for requests that it shares with the other routes.

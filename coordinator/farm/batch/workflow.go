@@ -15,8 +15,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/distorch/distorch/coordinator/farm/pyjson"
 	"github.com/distorch/distorch/internal/base/plaintext"
-	"github.com/distorch/distorch/internal/farm/pyjson"
 )
 
 // Node is a node of a workflow in ComfyUI's API format.

@@ -21,7 +21,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 )
 
 const (

@@ -13,7 +13,7 @@ import (
 	"os"
 	"strconv"
 
-	"github.com/distorch/distorch/internal/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
 )
 
 // ChecksumPrefix starts the keys of the checksums of a folder store's user data. 0.2.0-beta.2 ignores
