@@ -49,7 +49,7 @@ var arrows = map[string][]string{
 	"internal/testing":              {"model"},
 	"internal/testing/cluster":      {"model", "transport/identity"},
 	"internal/testing/clusters":     {"placement"},
-	"internal/trial":                {"agent/calibration", "agent/device", "agent/engine", "model"},
+	"agent/trial":                   {"agent/calibration", "agent/device", "agent/engine", "model"},
 }
 
 // everywhere lists the folders that any package may import.
@@ -58,9 +58,10 @@ var everywhere = []string{"internal/base", "internal/kernels"}
 // inTests lists the folders that tests may import in addition.
 var inTests = []string{"internal/testing"}
 
-// restricted lists, for a folder below one of everywhere, the only folders whose code may import it.
+// restricted lists, for a folder that the other rules would open to more, the only folders whose code may import it.
 // Tests may import it anywhere.
 var restricted = map[string][]string{
+	"agent/trial":             {"bench", "cmd"},
 	"internal/base/netns":     {"bench", "cmd/internal/cli/quickstart", "internal/testing/cluster", "test"},
 	"internal/base/wallclock": {"cmd/distorch"},
 }
@@ -156,7 +157,7 @@ func TestArrowsRefuse(t *testing.T) {
 		{"cmd/distorch", "github.com/spf13/viper", false, true},
 		{"agent", "github.com/NVIDIA/go-nvml/pkg/nvml", false, true},
 		{"agent", m + "internal/testing/memnet", false, true},
-		{"agent", m + "internal/trial", false, true},
+		{"agent", m + "agent/trial", false, true},
 		{"transport", m + "internal/base/netns", false, true},
 		{"verify", m + "coordinator", false, true},
 		{"agent/stage", m + "verify", true, true},

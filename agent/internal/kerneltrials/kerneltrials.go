@@ -5,7 +5,7 @@
 // repeats incomplete trials while the node is idle, and checks the kernels of each stage before it
 // loads.
 //
-// internal/trial runs and stores the trials. Only package agent imports this package.
+// agent/trial runs and stores the trials. Only package agent imports this package.
 package kerneltrials
 
 import (

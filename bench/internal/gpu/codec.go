@@ -10,10 +10,10 @@ import (
 	"time"
 
 	torchengine "github.com/distorch/distorch/agent/engine/torch"
+	"github.com/distorch/distorch/agent/trial"
 	"github.com/distorch/distorch/bench/internal/harness"
 	"github.com/distorch/distorch/bench/internal/synthetic"
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/trial"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
 )

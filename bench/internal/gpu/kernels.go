@@ -15,12 +15,12 @@ import (
 	"github.com/distorch/distorch/agent/catalog"
 	torchengine "github.com/distorch/distorch/agent/engine/torch"
 	"github.com/distorch/distorch/agent/stage"
+	"github.com/distorch/distorch/agent/trial"
 	"github.com/distorch/distorch/bench/internal/harness"
 	"github.com/distorch/distorch/bench/internal/pytorch"
 	"github.com/distorch/distorch/bench/internal/synthetic"
 	"github.com/distorch/distorch/internal/kernels"
 	"github.com/distorch/distorch/internal/testing/weights"
-	"github.com/distorch/distorch/internal/trial"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/tensor"
 )

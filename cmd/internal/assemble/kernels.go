@@ -15,8 +15,8 @@ import (
 	"github.com/distorch/distorch/agent/calibration"
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/engine/torch"
+	"github.com/distorch/distorch/agent/trial"
 	"github.com/distorch/distorch/cmd/internal/config"
-	"github.com/distorch/distorch/internal/trial"
 )
 
 // kernelSettings returns the kernels that the configuration forces and excludes.

@@ -9,8 +9,8 @@ import (
 	"fmt"
 
 	"github.com/distorch/distorch/agent/diagnose"
+	"github.com/distorch/distorch/agent/trial"
 	"github.com/distorch/distorch/cmd/internal/output"
-	"github.com/distorch/distorch/internal/trial"
 )
 
 const (

@@ -11,9 +11,9 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/agent/diagnose"
+	"github.com/distorch/distorch/agent/trial"
 	"github.com/distorch/distorch/cmd/internal/output"
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/trial"
 	"github.com/distorch/distorch/model/tensor"
 )
 

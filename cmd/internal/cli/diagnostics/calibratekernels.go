@@ -7,8 +7,8 @@ import (
 	"cmp"
 	"fmt"
 
+	"github.com/distorch/distorch/agent/trial"
 	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
-	"github.com/distorch/distorch/internal/trial"
 )
 
 // kernelTrialView is the result of one kernel on one device, in one compute dtype.
