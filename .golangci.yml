@@ -79,7 +79,7 @@ linters:
     rules:
       # Time is an input where decisions are made; elsewhere it may be asked.
       - {path-except: '^(placement|model|coordinator/reconcile|coordinator/runcore|coordinator/comfy/internal/promptcore|agent/stagecore)/', linters: [forbidigo], text: "pure core: time"}
-      - {path: '^(cmd|bench|test|tools|kernelgen|protogen|packaging|internal/testing/testsum|internal/testing/comfyworker/comfyui)/', linters: [forbidigo], text: "components log|only main ends"}
+      - {path: '^(cmd|bench|test|tools|kernelgen|protogen|packaging)/', linters: [forbidigo], text: "components log|only main ends"}
       - {path: '_test\.go$', linters: [errcheck, funlen, forbidigo, noctx, unparam]}
       # A literal may name its embedded struct, which shows where the fields belong.
       - {linters: [modernize], text: "^embedlit"}

@@ -25,7 +25,7 @@ COMMIT_TIME := -X github.com/distorch/distorch/cmd/internal/setup.commitTime=$(s
 LDFLAGS := -s -w $(COMMIT_TIME) -X main.stamp=$(VERSION)$(call location,downloadURL,$(DOWNLOAD_URL))$(call location,registry,$(REGISTRY))
 
 # cgo is off: one static binary that runs wherever the kernel does. The race
-# detector is the exception and needs a C compiler (see internal/testing/testsum).
+# detector is the exception and needs a C compiler (see test/support/testsum).
 export CGO_ENABLED := 0
 
 # What a user's environment may hold must not change the build: no workspace of
@@ -137,8 +137,8 @@ image-push: ## REGISTRY=HOST/PATH: both to a registry, as `docker login` or `pod
 # Linking takes about a second per package, so $(call testsum,NAME) keeps the binaries in STORE/tests/NAME.
 # A lock keeps another checkout from replacing them meanwhile.
 lock = $(if $(shell mkdir -p '$(STORE)/tests' && command -v flock),flock -o '$(STORE)/tests/$1.lock')
-testsum = GOGC=400 $(lock) $(GO) run ./internal/testing/testsum -binaries '$(STORE)/tests/$1' -vet=off -p 4 -parallel 4 -shuffle=$(SEED) -timeout=20m \
-	$(if $(short),-exec 'sh "$(CURDIR)/internal/testing/testsum/short.sh"')
+testsum = GOGC=400 $(lock) $(GO) run ./test/support/testsum -binaries '$(STORE)/tests/$1' -vet=off -p 4 -parallel 4 -shuffle=$(SEED) -timeout=20m \
+	$(if $(short),-exec 'sh "$(CURDIR)/test/support/testsum/short.sh"')
 PKG ?= ./...
 any-of = $(subst $() ,|,$(strip $1))
 SLOWEST = $(call read-list,test/packages/slowest.txt)

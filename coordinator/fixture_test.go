@@ -23,7 +23,6 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/internal/base/network"
 	"github.com/distorch/distorch/internal/base/protocol"
-	"github.com/distorch/distorch/internal/testing/memnet"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/arch/flux"
 	"github.com/distorch/distorch/model/graph"
@@ -31,6 +30,7 @@ import (
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
+	"github.com/distorch/distorch/test/support/memnet"
 	"github.com/distorch/distorch/transport/identity"
 )
 

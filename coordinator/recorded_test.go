@@ -17,11 +17,11 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/coordinator/internal/convert"
-	"github.com/distorch/distorch/internal/testing/recordedtest"
 	"github.com/distorch/distorch/model/recording"
 	"github.com/distorch/distorch/model/safetensors"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
+	"github.com/distorch/distorch/test/support/recordedtest"
 	"github.com/distorch/distorch/transport/identity"
 )
 

@@ -6,8 +6,8 @@ package placement_test
 import (
 	"testing"
 
-	"github.com/distorch/distorch/internal/testing/clusters"
 	. "github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/test/support/clusters"
 )
 
 // Of eight hosts there are too many choices of groups to search them all. These are random clusters where

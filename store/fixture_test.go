@@ -16,8 +16,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/distorch/distorch/internal/base/network"
-	"github.com/distorch/distorch/internal/testing/memnet"
 	distorchv1 "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/test/support/memnet"
 	"github.com/distorch/distorch/transport/identity"
 )
 

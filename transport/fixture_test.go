@@ -30,7 +30,7 @@ import (
 	"google.golang.org/grpc/peer"
 
 	"github.com/distorch/distorch/internal/base/network"
-	"github.com/distorch/distorch/internal/testing/memnet"
+	"github.com/distorch/distorch/test/support/memnet"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }

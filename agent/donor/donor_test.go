@@ -25,9 +25,9 @@ import (
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/internal/base/network"
 	"github.com/distorch/distorch/internal/base/protocol"
-	"github.com/distorch/distorch/internal/testing/memnet"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/test/support/memnet"
 	"github.com/distorch/distorch/transport"
 )
 

@@ -14,11 +14,11 @@ import (
 	"github.com/distorch/distorch/agent/engine/native/isa"
 	"github.com/distorch/distorch/agent/rowtest"
 	"github.com/distorch/distorch/agent/stage/stagetest"
-	"github.com/distorch/distorch/internal/testing/wantest"
 	"github.com/distorch/distorch/model/arch/wan"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/graph/shares"
 	"github.com/distorch/distorch/model/tensor"
+	"github.com/distorch/distorch/test/support/wantest"
 )
 
 // demo is the demo model at 64 tokens of a picture and 5 of text, and all of its members.

@@ -8,10 +8,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/distorch/distorch/internal/testing/recordedtest"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/test/support/recordedtest"
 )
 
 func TestIdle(t *testing.T) {

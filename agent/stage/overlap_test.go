@@ -13,10 +13,10 @@ import (
 	"github.com/distorch/distorch/agent/engine/torch/torchtest"
 	"github.com/distorch/distorch/agent/offload"
 	"github.com/distorch/distorch/agent/stage"
-	"github.com/distorch/distorch/internal/testing/recordedtest"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/recording"
 	"github.com/distorch/distorch/model/tensor"
+	"github.com/distorch/distorch/test/support/recordedtest"
 )
 
 // metered is a session that counts the bytes that go from RAM to its device, and back.

@@ -20,8 +20,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/distorch/distorch/internal/testing/cluster"
-	"github.com/distorch/distorch/internal/testing/comfyworker"
+	"github.com/distorch/distorch/test/support/cluster"
+	"github.com/distorch/distorch/test/support/comfyworker"
 )
 
 const batchWorkflow = `{

@@ -13,8 +13,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/distorch/distorch/internal/testing/cluster"
-	"github.com/distorch/distorch/internal/testing/comfyworker"
+	"github.com/distorch/distorch/test/support/cluster"
+	"github.com/distorch/distorch/test/support/comfyworker"
 )
 
 // output runs a command and returns what it prints.

@@ -20,7 +20,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/internal/base/child"
-	"github.com/distorch/distorch/internal/testing/cluster"
+	"github.com/distorch/distorch/test/support/cluster"
 )
 
 // releasedDigest is the digest that every release gave for the image of checkStoredCluster.

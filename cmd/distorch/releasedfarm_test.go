@@ -15,7 +15,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/internal/base/backoff"
-	"github.com/distorch/distorch/internal/testing/comfyworker"
+	"github.com/distorch/distorch/test/support/comfyworker"
 )
 
 // The addresses in the stored farms.

@@ -10,12 +10,12 @@ import (
 	"testing"
 
 	"github.com/distorch/distorch/internal/base/netns"
-	"github.com/distorch/distorch/internal/testing/cluster"
-	"github.com/distorch/distorch/internal/testing/wantest"
 	"github.com/distorch/distorch/model/arch/wan"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/sampling"
 	"github.com/distorch/distorch/model/tensor"
+	"github.com/distorch/distorch/test/support/cluster"
+	"github.com/distorch/distorch/test/support/wantest"
 )
 
 // Two PCs in network namespaces make a video that fits on neither of their GPUs, with the output of one large GPU.

@@ -17,10 +17,10 @@ import (
 
 	"github.com/rogpeppe/go-internal/testscript"
 
-	"github.com/distorch/distorch/internal/testing/cluster"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/streamdemo"
 	"github.com/distorch/distorch/model/tensor"
+	"github.com/distorch/distorch/test/support/cluster"
 )
 
 // TestStreamScripts runs the streaming commands on real processes. Besides exits, the scripts have

@@ -11,7 +11,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/distorch/distorch/internal/testing/comfyworker"
+	"github.com/distorch/distorch/test/support/comfyworker"
 )
 
 // partsClass queues its prompt again for each of four parts. The part slow_part waits like the node "slow".

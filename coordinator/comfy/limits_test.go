@@ -26,7 +26,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/comfy/internal/userdata"
 	"github.com/distorch/distorch/internal/base/network"
-	"github.com/distorch/distorch/internal/testing/memnet"
+	"github.com/distorch/distorch/test/support/memnet"
 )
 
 // endless is a body of n bytes that is made as it is read.

@@ -25,8 +25,8 @@ import (
 	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/coordinator/comfy/pool"
 	"github.com/distorch/distorch/coordinator/farm/blobstore"
-	"github.com/distorch/distorch/internal/testing/comfyworker"
 	"github.com/distorch/distorch/store/records"
+	"github.com/distorch/distorch/test/support/comfyworker"
 )
 
 const testTimeout = 60 * time.Second

@@ -10,8 +10,8 @@ import (
 	"testing"
 
 	"github.com/distorch/distorch/internal/event"
-	"github.com/distorch/distorch/internal/testing/recordedtest"
 	"github.com/distorch/distorch/model/tensor"
+	"github.com/distorch/distorch/test/support/recordedtest"
 )
 
 // edit writes the next generation of an idle cache entry, and claims it afterwards, as a client's

@@ -12,13 +12,13 @@ import (
 	"testing"
 
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/testing/clusters"
 	"github.com/distorch/distorch/model/tensor"
 	"github.com/distorch/distorch/placement"
 	clusterfile "github.com/distorch/distorch/placement/cluster"
 	"github.com/distorch/distorch/placement/planner"
 	"github.com/distorch/distorch/placement/planner/arithmetic"
 	"github.com/distorch/distorch/placement/planner/workflow"
+	"github.com/distorch/distorch/test/support/clusters"
 )
 
 // gainTolerance is the relative difference that is allowed between the manual and the live planner. They count memory

@@ -18,7 +18,7 @@ import (
 	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/coordinator/comfy/pool"
 	"github.com/distorch/distorch/coordinator/farm/queueview"
-	"github.com/distorch/distorch/internal/testing/comfyworker"
+	"github.com/distorch/distorch/test/support/comfyworker"
 )
 
 // localFarm passes requests to a server in this process. Without one, no dispatcher is reachable.

@@ -14,10 +14,10 @@ import (
 	"testing"
 
 	"github.com/distorch/distorch/coordinator/endpoint"
-	"github.com/distorch/distorch/internal/testing/recordedtest"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/test/support/recordedtest"
 )
 
 const recordedPath = "/v1/deployments/d/recorded"

@@ -12,8 +12,8 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/coordinator"
-	"github.com/distorch/distorch/internal/testing/recordedtest"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/test/support/recordedtest"
 	"github.com/distorch/distorch/transport/identity"
 )
 

@@ -16,11 +16,11 @@ import (
 var arrows = map[string][]string{
 	".":                             {}, // what the command carries of the root's files
 	"cmd":                           {".", "agent", "coordinator", "internal", "model", "placement", "proto", "store", "transport", "verify"},
-	"bench":                         {"agent", "coordinator", "internal", "model", "placement", "proto", "store", "transport"},
-	"test/chaos":                    {"coordinator/farm", "internal/testing", "model"},
-	"test/comfyclients":             {"coordinator/comfy", "internal/testing"},
+	"bench":                         {"test/support", "agent", "coordinator", "internal", "model", "placement", "proto", "store", "transport"},
+	"test/chaos":                    {"coordinator/farm", "test/support", "model"},
+	"test/comfyclients":             {"coordinator/comfy", "test/support"},
 	"test/footprint":                {"agent", "coordinator/reconcile", "model"},
-	"test":                          {"coordinator/farm", "internal/testing"},
+	"test":                          {"coordinator/farm"},
 	"verify":                        {"agent", "model"},
 	"coordinator":                   {"internal/event", "internal/problems", "model", "placement", "proto", "store", "transport"},
 	"coordinator/reconcile":         {"internal/event", "model", "placement"},
@@ -46,9 +46,9 @@ var arrows = map[string][]string{
 	"internal/page":                 {},
 	"placement/planner":             {"model", "placement"},
 	"internal/problems":             {"proto"},
-	"internal/testing":              {"model"},
-	"internal/testing/cluster":      {"model", "transport/identity"},
-	"internal/testing/clusters":     {"placement"},
+	"test/support":                  {"model"},
+	"test/support/cluster":          {"model", "transport/identity"},
+	"test/support/clusters":         {"placement"},
 	"agent/trial":                   {"agent/calibration", "agent/device", "agent/engine", "model"},
 }
 
@@ -56,13 +56,13 @@ var arrows = map[string][]string{
 var everywhere = []string{"internal/base", "internal/kernels"}
 
 // inTests lists the folders that tests may import in addition.
-var inTests = []string{"internal/testing"}
+var inTests = []string{"test/support"}
 
 // restricted lists, for a folder that the other rules would open to more, the only folders whose code may import it.
 // Tests may import it anywhere.
 var restricted = map[string][]string{
 	"agent/trial":             {"bench", "cmd"},
-	"internal/base/netns":     {"bench", "cmd/internal/cli/quickstart", "internal/testing/cluster", "test"},
+	"internal/base/netns":     {"bench", "cmd/internal/cli/quickstart", "test/support/cluster", "test"},
 	"internal/base/wallclock": {"cmd/distorch"},
 }
 
@@ -156,13 +156,13 @@ func TestArrowsRefuse(t *testing.T) {
 		{"transport", "github.com/hashicorp/memberlist", false, true},
 		{"cmd/distorch", "github.com/spf13/viper", false, true},
 		{"agent", "github.com/NVIDIA/go-nvml/pkg/nvml", false, true},
-		{"agent", m + "internal/testing/memnet", false, true},
+		{"agent", m + "test/support/memnet", false, true},
 		{"agent", m + "agent/trial", false, true},
 		{"transport", m + "internal/base/netns", false, true},
 		{"verify", m + "coordinator", false, true},
 		{"agent/stage", m + "verify", true, true},
 
-		{"agent", m + "internal/testing/memnet", true, false},
+		{"agent", m + "test/support/memnet", true, false},
 		{"model/graph/wire", m + "proto/distorch/v1", false, false},
 		{"model/graph/wire", m + "model/graph", false, false},
 		{"model/arch", m + "model/graph", false, false},

@@ -18,7 +18,7 @@ var opensSockets = regexp.MustCompile(`^((net|tls)\.(Dial\w*|Listen|Listen[A-Z]\
 	`http\.(DefaultClient|Get|Head|Post|PostForm|ListenAndServe\w*)|transport\.NewListener\w*)$`)
 
 // outsideTheProduct are the folders of programs for developers and of test doubles.
-var outsideTheProduct = []string{"bench", "test", "tools", "internal/testing/cluster", "internal/testing/comfyworker", "internal/base/netns"}
+var outsideTheProduct = []string{"bench", "test", "tools", "internal/base/netns"}
 
 // socketExceptions lists the uses outside internal/base/network, with the reason. It may only shrink.
 var socketExceptions = map[string]string{

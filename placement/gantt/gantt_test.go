@@ -16,8 +16,8 @@ import (
 
 	"pgregory.net/rapid"
 
-	"github.com/distorch/distorch/internal/testing/clusters"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/test/support/clusters"
 )
 
 // made is a plan as placement makes it, with stages of any times, and the problem that it answers.

@@ -13,12 +13,12 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"github.com/distorch/distorch/internal/testing/clusters"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/blocktable"
 	"github.com/distorch/distorch/placement/cluster"
 	"github.com/distorch/distorch/placement/planner"
 	"github.com/distorch/distorch/placement/planner/workflow"
+	"github.com/distorch/distorch/test/support/clusters"
 )
 
 var update = flag.Bool("update", false, "rewrite the generated tables in docs/concepts/gains.md and docs/reference/models.md")

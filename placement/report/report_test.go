@@ -14,9 +14,9 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"github.com/santhosh-tekuri/jsonschema/v6"
 
-	"github.com/distorch/distorch/internal/testing/clusters"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/whatif"
+	"github.com/distorch/distorch/test/support/clusters"
 )
 
 func node(id string, gb, tflops, gbit float64) placement.Node {

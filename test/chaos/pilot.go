@@ -17,10 +17,10 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/internal/base/backoff"
-	"github.com/distorch/distorch/internal/testing/cluster"
-	"github.com/distorch/distorch/internal/testing/weights"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
+	"github.com/distorch/distorch/test/support/cluster"
+	"github.com/distorch/distorch/test/support/weights"
 )
 
 // pilot asks for forwards as a sampler does: one after another, the same steps for

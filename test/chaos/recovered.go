@@ -10,7 +10,7 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/distorch/distorch/internal/testing/cluster"
+	"github.com/distorch/distorch/test/support/cluster"
 )
 
 // recovered waits until the idle deployment has its original plan again and no node is excluded.

@@ -11,7 +11,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/distorch/distorch/internal/testing/cluster"
+	"github.com/distorch/distorch/test/support/cluster"
 )
 
 // TestDealHasAll: thirty seeds, wherever they begin, have every phase and every

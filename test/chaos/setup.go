@@ -9,8 +9,8 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/distorch/distorch/internal/testing/cluster"
 	"github.com/distorch/distorch/model/tensor"
+	"github.com/distorch/distorch/test/support/cluster"
 )
 
 // setup is a kind of cluster and deployment that faults are injected into.

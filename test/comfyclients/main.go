@@ -27,8 +27,8 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/internal/base/backoff"
-	"github.com/distorch/distorch/internal/testing/comfyworker"
 	"github.com/distorch/distorch/test/comfyclients/comfystack"
+	"github.com/distorch/distorch/test/support/comfyworker"
 )
 
 //go:embed *.mjs *.py graph.json

@@ -99,7 +99,7 @@ func (c *cluster) scripted(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	build := exec.CommandContext(ctx, "go", "build", "-ldflags=-s -w", "-o", filepath.Join(dir, "distorch"), "./internal/testing/comfyworker/comfyui")
+	build := exec.CommandContext(ctx, "go", "build", "-ldflags=-s -w", "-o", filepath.Join(dir, "distorch"), "./test/support/comfyworker/comfyui")
 	build.Env = append(os.Environ(), "CGO_ENABLED=0")
 	archive := filepath.Join(dir, "image.tar")
 	for _, cmd := range []*exec.Cmd{build, exec.CommandContext(ctx, c.programs.path("image"), "build", "-name", workers, "-version", "0.1.0", "-time", "0",

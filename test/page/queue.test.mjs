@@ -35,7 +35,7 @@ async function check(page, name) {
 /** Starts and registers scripted ComfyUIs. Their prompts take minutes, so none ends during a test. */
 async function addWorkers(t, cluster, names) {
   const program = join(cluster.dir, "comfyui");
-  await promisify(execFile)("go", ["build", "-o", program, "./internal/testing/comfyworker/comfyui"], { cwd: root });
+  await promisify(execFile)("go", ["build", "-o", program, "./test/support/comfyworker/comfyui"], { cwd: root });
   for (const name of names) {
     const address = await freeAddress();
     const [host, port] = address.split(":");

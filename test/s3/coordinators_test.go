@@ -22,7 +22,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/distorch/distorch/internal/testing/comfyworker"
+	"github.com/distorch/distorch/test/support/comfyworker"
 )
 
 // coordinator is one process of the program, with its ports on loopback.

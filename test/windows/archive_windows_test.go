@@ -17,7 +17,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/distorch/distorch/internal/testing/cluster"
+	"github.com/distorch/distorch/test/support/cluster"
 )
 
 // TestPortableArchive unpacks the Windows archive into the portable ComfyUI, and clicks through pairing and

@@ -22,7 +22,7 @@ import (
 	"golang.org/x/sys/windows"
 
 	"github.com/distorch/distorch/internal/base/child"
-	"github.com/distorch/distorch/internal/testing/cluster"
+	"github.com/distorch/distorch/test/support/cluster"
 )
 
 // Neither name fits ASCII, and the second does not fit Python's code page.

@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/internal/base/child"
-	"github.com/distorch/distorch/internal/testing/cluster"
+	"github.com/distorch/distorch/test/support/cluster"
 )
 
 // linuxDigest is the digest that Linux gives for the image of TestClusterLifecycle.

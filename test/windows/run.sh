@@ -67,7 +67,7 @@ if [ "$installation" != "$(cat "$WINE_DIR/installed" 2>/dev/null)" ]; then
 	echo "$installation" >"$WINE_DIR/installed"
 fi
 
-go build -o "$binaries/testsum" ./internal/testing/testsum
+go build -o "$binaries/testsum" ./test/support/testsum
 export GOOS=windows GOARCH=amd64 CGO_ENABLED=0
 go build -ldflags '-s -w' -o "$WINE_DIR/distorch.exe" ./cmd/distorch
 
@@ -84,7 +84,7 @@ run_tests() {
 	# shellcheck disable=SC2086 # a list of words
 	go list -deps -test $packages >/dev/null # downloads modules, which the namespace below cannot
 	wrapper="sh '$here/wine.sh'"
-	[ "${TESTS:-}" != short ] || wrapper="sh '$PWD/internal/testing/testsum/short.sh' $wrapper"
+	[ "${TESTS:-}" != short ] || wrapper="sh '$PWD/test/support/testsum/short.sh' $wrapper"
 	# shellcheck disable=SC2086
 	with_wine "$binaries/testsum" -binaries "$binaries" -exec "$wrapper" -vet=off -count=1 \
 		-skip "$skip|$(entries excluded.txt | grep -v '^\./' | paste -sd '|')" "$@" -- $packages

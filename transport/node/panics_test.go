@@ -18,8 +18,8 @@ import (
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/base/network"
 	"github.com/distorch/distorch/internal/base/panics"
-	"github.com/distorch/distorch/internal/testing/memnet"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/test/support/memnet"
 )
 
 // nilService panics in every method.

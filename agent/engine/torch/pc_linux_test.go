@@ -19,8 +19,8 @@ import (
 	"github.com/distorch/distorch/agent/engine/torch"
 	"github.com/distorch/distorch/agent/engine/torch/torchtest"
 	"github.com/distorch/distorch/internal/base/backoff"
-	"github.com/distorch/distorch/internal/testing/freezetest"
 	"github.com/distorch/distorch/model/tensor"
+	"github.com/distorch/distorch/test/support/freezetest"
 )
 
 func takeBuffer(t *testing.T, take func(tensor.Bytes) (engine.Buffer, error), n tensor.Bytes) engine.Buffer {

@@ -9,10 +9,10 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/distorch/distorch/internal/testing/recordedtest"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/recording"
 	"github.com/distorch/distorch/model/safetensors"
+	"github.com/distorch/distorch/test/support/recordedtest"
 )
 
 // Blocks on disk are read from a checkpoint that was opened again, after the load has closed its own.

@@ -17,10 +17,10 @@ import (
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/internal/modelfiles"
 	"github.com/distorch/distorch/agent/internal/tensorcache"
-	"github.com/distorch/distorch/internal/testing/recordedtest"
 	"github.com/distorch/distorch/model/recording"
 	"github.com/distorch/distorch/model/safetensors"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/test/support/recordedtest"
 )
 
 // Only a model with a merged LoRA keeps its original weights in RAM, and its load does not wait for that. The file is

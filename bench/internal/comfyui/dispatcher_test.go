@@ -13,7 +13,7 @@ import (
 
 	"github.com/coder/websocket"
 
-	"github.com/distorch/distorch/internal/testing/cluster"
+	"github.com/distorch/distorch/test/support/cluster"
 )
 
 // startFakeServer returns a ComfyUI whose prompts end when mayEnd is closed. It calls onDownload for each file that it

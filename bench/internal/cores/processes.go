@@ -14,7 +14,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/distorch/distorch/internal/testing/cluster"
+	"github.com/distorch/distorch/test/support/cluster"
 )
 
 // ProcessTree returns a process and its descendants, such as an agent and its PyTorch workers.

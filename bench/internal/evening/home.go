@@ -20,8 +20,8 @@ import (
 	"github.com/distorch/distorch/bench/internal/harness"
 	"github.com/distorch/distorch/bench/internal/household"
 	"github.com/distorch/distorch/internal/base/netns"
-	"github.com/distorch/distorch/internal/testing/cluster"
 	"github.com/distorch/distorch/model/tensor"
+	"github.com/distorch/distorch/test/support/cluster"
 )
 
 const (

@@ -15,7 +15,7 @@ import (
 
 	"github.com/distorch/distorch/bench/internal/cores"
 	"github.com/distorch/distorch/internal/base/backoff"
-	"github.com/distorch/distorch/internal/testing/cluster"
+	"github.com/distorch/distorch/test/support/cluster"
 )
 
 // minListedRAM leaves out short helpers, such as the stand-in's nvidia-smi. It is in bytes.

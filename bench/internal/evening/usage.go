@@ -16,7 +16,7 @@ import (
 
 	"github.com/distorch/distorch/bench/internal/cores"
 	"github.com/distorch/distorch/internal/base/backoff"
-	"github.com/distorch/distorch/internal/testing/cluster"
+	"github.com/distorch/distorch/test/support/cluster"
 )
 
 // eveningUsage has a household's counters, in seconds and bytes.

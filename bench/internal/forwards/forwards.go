@@ -15,10 +15,10 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/distorch/distorch/internal/testing/cluster"
 	"github.com/distorch/distorch/model/arch/flux"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
+	"github.com/distorch/distorch/test/support/cluster"
 )
 
 // Request is a forward's body and its deployment.

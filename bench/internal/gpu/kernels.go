@@ -20,9 +20,9 @@ import (
 	"github.com/distorch/distorch/bench/internal/pytorch"
 	"github.com/distorch/distorch/bench/internal/synthetic"
 	"github.com/distorch/distorch/internal/kernels"
-	"github.com/distorch/distorch/internal/testing/weights"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/tensor"
+	"github.com/distorch/distorch/test/support/weights"
 )
 
 // comfyForwardScript runs ComfyUI's side. It is not embedded, because it imports ComfyUI and is

@@ -14,7 +14,7 @@ import (
 
 	"github.com/distorch/distorch/agent/engine/native/isa"
 	"github.com/distorch/distorch/internal/base/netns"
-	"github.com/distorch/distorch/internal/testing/cluster"
+	"github.com/distorch/distorch/test/support/cluster"
 )
 
 // Options are the settings of a run. The flags of bench describe them.

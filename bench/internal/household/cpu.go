@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/bench/internal/cores"
-	"github.com/distorch/distorch/internal/testing/cluster"
+	"github.com/distorch/distorch/test/support/cluster"
 )
 
 // householdCPU is the CPU time of a household's processes, each with its descendants.

@@ -22,7 +22,7 @@ import (
 	"github.com/distorch/distorch/bench/internal/cores"
 	"github.com/distorch/distorch/bench/internal/harness"
 	"github.com/distorch/distorch/internal/base/netns"
-	"github.com/distorch/distorch/internal/testing/cluster"
+	"github.com/distorch/distorch/test/support/cluster"
 )
 
 const (

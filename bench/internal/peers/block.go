@@ -15,10 +15,10 @@ import (
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/bench/internal/synthetic"
-	"github.com/distorch/distorch/internal/testing/weights"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
+	"github.com/distorch/distorch/test/support/weights"
 )
 
 // block is one block on the native engine, bound and ready to run.

@@ -21,10 +21,10 @@ import (
 	"github.com/distorch/distorch/bench/internal/harness"
 	"github.com/distorch/distorch/bench/internal/pytorch"
 	"github.com/distorch/distorch/bench/internal/synthetic"
-	"github.com/distorch/distorch/internal/testing/weights"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
+	"github.com/distorch/distorch/test/support/weights"
 )
 
 const (

@@ -18,7 +18,7 @@ import (
 	"github.com/distorch/distorch/bench/internal/harness"
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/base/netns"
-	"github.com/distorch/distorch/internal/testing/cluster"
+	"github.com/distorch/distorch/test/support/cluster"
 )
 
 const idleFor = 30 * time.Second

@@ -12,10 +12,10 @@ import (
 	"github.com/distorch/distorch/agent/engine/native"
 	"github.com/distorch/distorch/agent/stage"
 	"github.com/distorch/distorch/bench/internal/harness"
-	"github.com/distorch/distorch/internal/testing/weights"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/safetensors"
+	"github.com/distorch/distorch/test/support/weights"
 )
 
 // Chain is a pipeline of stages in this process. Each stage has its own session.

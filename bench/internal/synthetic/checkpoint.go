@@ -13,10 +13,10 @@ import (
 	"sort"
 	"sync"
 
-	"github.com/distorch/distorch/internal/testing/weights"
 	"github.com/distorch/distorch/model/checkpoint"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
+	"github.com/distorch/distorch/test/support/weights"
 )
 
 // baseElements is the length of the numbers that a virtual checkpoint's weights

@@ -12,8 +12,8 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/internal/base/network"
-	"github.com/distorch/distorch/internal/testing/comfyworker"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/test/support/comfyworker"
 )
 
 const comfyPrompt = `{"prompt": {

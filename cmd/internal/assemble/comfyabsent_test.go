@@ -15,8 +15,8 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/internal/base/network"
-	"github.com/distorch/distorch/internal/testing/comfyworker"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/test/support/comfyworker"
 )
 
 // endpointRig is a coordinator with the ComfyUI remote worker endpoint.

@@ -8,8 +8,8 @@ import (
 	"net"
 	"testing"
 
-	"github.com/distorch/distorch/internal/testing/comfyworker"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/test/support/comfyworker"
 	"github.com/distorch/distorch/transport/identity"
 )
 

@@ -11,8 +11,8 @@ import (
 	"sync/atomic"
 	"testing"
 
-	"github.com/distorch/distorch/internal/testing/comfyworker"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/test/support/comfyworker"
 )
 
 func TestWorkerBehindProxy(t *testing.T) { simulate(t, testWorkerBehindProxy) }

@@ -25,7 +25,6 @@ import (
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/coordinator/web"
 	"github.com/distorch/distorch/internal/base/backoff"
-	"github.com/distorch/distorch/internal/testing/recordedtest"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/arch/flux"
 	"github.com/distorch/distorch/model/arch/wan"
@@ -33,6 +32,7 @@ import (
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/sampling"
 	"github.com/distorch/distorch/model/tensor"
+	"github.com/distorch/distorch/test/support/recordedtest"
 )
 
 var daySeeds = flag.String("days", "1-4", "the seed of TestDay and TestOperatorDay, or a range such as 1-500")

@@ -17,7 +17,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/advertise"
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/cmd/internal/hostport"
-	"github.com/distorch/distorch/internal/testing/memnet"
+	"github.com/distorch/distorch/test/support/memnet"
 	"github.com/distorch/distorch/transport/identity"
 )
 

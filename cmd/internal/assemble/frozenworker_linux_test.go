@@ -14,8 +14,8 @@ import (
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/engine/torch/torchtest"
-	"github.com/distorch/distorch/internal/testing/freezetest"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/test/support/freezetest"
 )
 
 // singleWorker records the process id of an engine's worker and refuses to replace it, so that its

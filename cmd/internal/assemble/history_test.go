@@ -12,9 +12,9 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/distorch/distorch/internal/testing/cluster"
 	"github.com/distorch/distorch/model/quality"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/test/support/cluster"
 )
 
 // freeAddress returns an address that stays free while its listener restarts.

@@ -19,7 +19,7 @@ import (
 	"github.com/distorch/distorch/agent/engine/torch/torchtest"
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/internal/base/network"
-	"github.com/distorch/distorch/internal/testing/memnet"
+	"github.com/distorch/distorch/test/support/memnet"
 )
 
 // suite is the PyTorch worker that the rigs of TestScenariosOnPyTorch share.

@@ -19,7 +19,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/comfy/pool"
 	"github.com/distorch/distorch/internal/base/backoff"
-	"github.com/distorch/distorch/internal/testing/comfyworker"
+	"github.com/distorch/distorch/test/support/comfyworker"
 	"github.com/distorch/distorch/transport/identity"
 )
 

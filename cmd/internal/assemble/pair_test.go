@@ -13,11 +13,11 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/config"
 	film "github.com/distorch/distorch/cmd/internal/sampler"
-	"github.com/distorch/distorch/internal/testing/wantest"
 	"github.com/distorch/distorch/model/arch/wan"
 	"github.com/distorch/distorch/model/sampling"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/test/support/wantest"
 )
 
 var video = wan.Model{Channels: 16, Hidden: 256, Heads: 4, MLP: 1024, Context: 32, Blocks: 4}

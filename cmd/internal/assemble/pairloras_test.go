@@ -14,11 +14,11 @@ import (
 	"testing"
 
 	"github.com/distorch/distorch/cmd/internal/config"
-	"github.com/distorch/distorch/internal/testing/recordedtest"
 	"github.com/distorch/distorch/model/lora"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/test/support/recordedtest"
 )
 
 // pairClient samples with a pair whose models take turns on one GPU, as the node pack does.

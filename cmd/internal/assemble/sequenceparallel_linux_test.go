@@ -19,10 +19,10 @@ import (
 	"github.com/distorch/distorch/agent/engine/torch/torchtest"
 	"github.com/distorch/distorch/agent/group"
 	"github.com/distorch/distorch/agent/members"
-	"github.com/distorch/distorch/internal/testing/freezetest"
 	"github.com/distorch/distorch/model/tensor"
 	"github.com/distorch/distorch/placement"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/test/support/freezetest"
 )
 
 // Two agents that share the tokens give the picture of one.

@@ -19,13 +19,13 @@ import (
 	"github.com/distorch/distorch/agent/engine/torch/torchtest"
 	"github.com/distorch/distorch/cmd/internal/config"
 	film "github.com/distorch/distorch/cmd/internal/sampler"
-	"github.com/distorch/distorch/internal/testing/wantest"
 	"github.com/distorch/distorch/model/arch/wan"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/sampling"
 	"github.com/distorch/distorch/model/tensor"
 	"github.com/distorch/distorch/placement"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/test/support/wantest"
 )
 
 // videoSize is the size of a request, in pixels and frames.

@@ -21,8 +21,8 @@ import (
 	"github.com/distorch/distorch/agent/engine/torch/torchtest"
 	"github.com/distorch/distorch/agent/ranks"
 	"github.com/distorch/distorch/coordinator/endpoint"
-	"github.com/distorch/distorch/internal/testing/freezetest"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/test/support/freezetest"
 )
 
 // awaitTensorParallel awaits the demo with its weights shared by so many nodes.

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/internal/base/network"
-	"github.com/distorch/distorch/internal/testing/memnet"
+	"github.com/distorch/distorch/test/support/memnet"
 	"github.com/distorch/distorch/transport/identity"
 )
 

@@ -16,9 +16,9 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/distorch/distorch/internal/base/pausefile"
-	"github.com/distorch/distorch/internal/testing/comfyworker"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
+	"github.com/distorch/distorch/test/support/comfyworker"
 	"github.com/distorch/distorch/transport/identity"
 )
 

@@ -19,8 +19,8 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/distorch/distorch/internal/base/network"
-	"github.com/distorch/distorch/internal/testing/memnet"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
+	"github.com/distorch/distorch/test/support/memnet"
 	"github.com/distorch/distorch/transport/identity"
 )
 

@@ -20,7 +20,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/setup/flow"
 	"github.com/distorch/distorch/cmd/internal/setup/screen"
 	"github.com/distorch/distorch/internal/base/network"
-	"github.com/distorch/distorch/internal/testing/memnet"
+	"github.com/distorch/distorch/test/support/memnet"
 )
 
 // fakeState is the state of a simulated PC and its network.

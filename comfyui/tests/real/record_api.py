@@ -30,7 +30,7 @@ from PIL import Image
 
 ROOT = Path(__file__).resolve().parents[3]
 RECORDINGS = ROOT / "coordinator/comfy/testdata/recordings"
-WORKER_CLASSES = ROOT / "internal/testing/comfyworker/classes.json"
+WORKER_CLASSES = ROOT / "test/support/comfyworker/classes.json"
 
 MODELS = {"unet": "diffusion_models", "clip": "text_encoders", "vae": "vae", "lora": "loras", "ckpt": "checkpoints"}
 UNKNOWN_ID = "ffffffff-0000-4000-8000-000000000000"

@@ -16,7 +16,7 @@ import (
 	"testing"
 
 	"github.com/distorch/distorch/coordinator/comfy"
-	"github.com/distorch/distorch/internal/testing/comfyworker"
+	"github.com/distorch/distorch/test/support/comfyworker"
 )
 
 // echoing starts a worker whose images are the bytes that node 1 has loaded. own is its file ref.png, if not empty.

@@ -14,7 +14,7 @@ import (
 	"testing"
 
 	"github.com/distorch/distorch/coordinator/comfy"
-	"github.com/distorch/distorch/internal/testing/comfyworker"
+	"github.com/distorch/distorch/test/support/comfyworker"
 )
 
 // packCauses returns the codes that comfyui/tests/endpoint/test_causes.py requires of the real node pack.

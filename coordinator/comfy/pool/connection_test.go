@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/distorch/distorch/internal/testing/comfyworker"
+	"github.com/distorch/distorch/test/support/comfyworker"
 )
 
 func TestUnconnectedWorkers(t *testing.T) {

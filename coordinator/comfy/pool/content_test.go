@@ -23,7 +23,7 @@ import (
 	"github.com/distorch/distorch/coordinator/comfy/internal/filestore"
 	"github.com/distorch/distorch/coordinator/farm/blobcheck"
 	"github.com/distorch/distorch/coordinator/farm/blobstore"
-	"github.com/distorch/distorch/internal/testing/comfyworker"
+	"github.com/distorch/distorch/test/support/comfyworker"
 )
 
 var catFile = file{Type: kindInput, Name: "cat.png"}

@@ -18,8 +18,8 @@ import (
 
 	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/coordinator/farm/blobstore"
-	"github.com/distorch/distorch/internal/testing/comfyworker"
 	"github.com/distorch/distorch/store/records"
+	"github.com/distorch/distorch/test/support/comfyworker"
 )
 
 // recordMap is a records.Store that outlives a server.

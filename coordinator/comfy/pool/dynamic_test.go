@@ -12,7 +12,7 @@ import (
 	"testing"
 
 	"github.com/distorch/distorch/coordinator/comfy"
-	"github.com/distorch/distorch/internal/testing/comfyworker"
+	"github.com/distorch/distorch/test/support/comfyworker"
 )
 
 // dynamicKinds has a dynamic input x of each kind, and the values that give one of its parts a value. Both are

@@ -16,7 +16,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/distorch/distorch/coordinator/comfy"
-	"github.com/distorch/distorch/internal/testing/comfyworker"
+	"github.com/distorch/distorch/test/support/comfyworker"
 )
 
 func uploaded(t *testing.T, p *Pool, f file, overwrite bool, content string) file {

@@ -17,7 +17,7 @@ import (
 	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/coordinator/comfy/internal/filestore"
 	"github.com/distorch/distorch/coordinator/farm/blobstore"
-	"github.com/distorch/distorch/internal/testing/comfyworker"
+	"github.com/distorch/distorch/test/support/comfyworker"
 )
 
 // sharedFolder is a folder that acts as a shared store, with conditional writes and injected faults.

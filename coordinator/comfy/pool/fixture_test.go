@@ -18,8 +18,8 @@ import (
 
 	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/internal/base/network"
-	"github.com/distorch/distorch/internal/testing/comfyworker"
-	"github.com/distorch/distorch/internal/testing/memnet"
+	"github.com/distorch/distorch/test/support/comfyworker"
+	"github.com/distorch/distorch/test/support/memnet"
 )
 
 // limit is how long a test waits for what must come.

@@ -19,7 +19,7 @@ import (
 
 	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/coordinator/farm/pyjson"
-	"github.com/distorch/distorch/internal/testing/comfyworker"
+	"github.com/distorch/distorch/test/support/comfyworker"
 )
 
 // withExtraOutput returns the URL of a proxy that adds a value to each output in a worker's frames.

@@ -12,7 +12,7 @@ import (
 	"testing"
 
 	"github.com/distorch/distorch/coordinator/comfy"
-	"github.com/distorch/distorch/internal/testing/comfyworker"
+	"github.com/distorch/distorch/test/support/comfyworker"
 )
 
 // withResize describes a worker whose class Resize has the given inputs.

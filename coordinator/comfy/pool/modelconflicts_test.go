@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/coordinator/comfy"
-	"github.com/distorch/distorch/internal/testing/comfyworker"
+	"github.com/distorch/distorch/test/support/comfyworker"
 )
 
 // withModels returns a worker with an embedding and a file in a node pack's own folder. Both have the given size.

@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/coordinator/comfy"
-	"github.com/distorch/distorch/internal/testing/comfyworker"
+	"github.com/distorch/distorch/test/support/comfyworker"
 )
 
 // withSaver describes a worker with the output node SaveAny.

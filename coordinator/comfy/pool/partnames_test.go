@@ -6,7 +6,7 @@ package pool
 import (
 	"testing"
 
-	"github.com/distorch/distorch/internal/testing/comfyworker"
+	"github.com/distorch/distorch/test/support/comfyworker"
 )
 
 func TestPartLoadersTakeNamesOfEarlierReleases(t *testing.T) {

@@ -10,7 +10,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/distorch/distorch/internal/testing/comfyworker"
+	"github.com/distorch/distorch/test/support/comfyworker"
 )
 
 func TestSecretsGoOnlyToNodesThatDeclareThem(t *testing.T) {

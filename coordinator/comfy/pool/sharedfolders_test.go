@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/coordinator/comfy"
-	"github.com/distorch/distorch/internal/testing/comfyworker"
+	"github.com/distorch/distorch/test/support/comfyworker"
 )
 
 // twoWorkers returns workers whose SaveImage nodes wait for proceed. With isShared, each serves the other's uploads.

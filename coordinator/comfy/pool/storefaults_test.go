@@ -15,7 +15,7 @@ import (
 	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/coordinator/comfy/internal/filestore"
 	"github.com/distorch/distorch/coordinator/farm/blobstore"
-	"github.com/distorch/distorch/internal/testing/comfyworker"
+	"github.com/distorch/distorch/test/support/comfyworker"
 )
 
 // failingCat is a store in which reads of cat.png fail after a delay, while isBroken is set.

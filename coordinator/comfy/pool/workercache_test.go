@@ -15,7 +15,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/distorch/distorch/coordinator/comfy"
-	"github.com/distorch/distorch/internal/testing/comfyworker"
+	"github.com/distorch/distorch/test/support/comfyworker"
 )
 
 // roster is a list of registrations that a test changes.

@@ -7,9 +7,9 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/distorch/distorch/internal/testing/recordedtest"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
+	"github.com/distorch/distorch/test/support/recordedtest"
 )
 
 func TestOfferedTableIsNotDecoded(t *testing.T) {

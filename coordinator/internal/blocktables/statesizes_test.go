@@ -7,8 +7,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/distorch/distorch/internal/testing/recordedtest"
 	"github.com/distorch/distorch/model/recording"
+	"github.com/distorch/distorch/test/support/recordedtest"
 )
 
 func TestFitBindsAGraphOnce(t *testing.T) {

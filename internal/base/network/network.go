@@ -4,7 +4,7 @@
 // Package network is the one place where distorch opens TCP listeners and connections.
 //
 // It uses the operating system's sockets and returns them unwrapped. A test can substitute
-// another network, such as internal/testing/memnet, by passing a context made by With.
+// another network, such as test/support/memnet, by passing a context made by With.
 //
 // Any package may import it. It imports nothing of this module.
 package network

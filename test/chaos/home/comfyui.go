@@ -18,7 +18,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/distorch/distorch/internal/testing/cluster"
+	"github.com/distorch/distorch/test/support/cluster"
 )
 
 const (

@@ -23,7 +23,7 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/internal/base/netns"
-	"github.com/distorch/distorch/internal/testing/cluster"
+	"github.com/distorch/distorch/test/support/cluster"
 )
 
 const standIn = "agent/engine/torch/torchtest/pc.py"

@@ -19,7 +19,7 @@ import (
 	"slices"
 	"strconv"
 
-	"github.com/distorch/distorch/internal/testing/cluster"
+	"github.com/distorch/distorch/test/support/cluster"
 )
 
 // blobFilter selects blobs by their path and their decompressed content.

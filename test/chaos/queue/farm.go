@@ -17,9 +17,9 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/distorch/distorch/internal/testing/cluster"
-	"github.com/distorch/distorch/internal/testing/comfyworker"
 	"github.com/distorch/distorch/test/chaos/internal/ramdisk"
+	"github.com/distorch/distorch/test/support/cluster"
+	"github.com/distorch/distorch/test/support/comfyworker"
 )
 
 const (

@@ -24,9 +24,9 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/distorch/distorch/internal/base/diskspace"
-	"github.com/distorch/distorch/internal/testing/cluster"
-	"github.com/distorch/distorch/internal/testing/comfyworker"
 	"github.com/distorch/distorch/test/chaos/internal/ramdisk"
+	"github.com/distorch/distorch/test/support/cluster"
+	"github.com/distorch/distorch/test/support/comfyworker"
 )
 
 // fileFault is a fault that threatens the content of files. Either of its steps may be nil.

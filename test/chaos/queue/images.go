@@ -13,7 +13,7 @@ import (
 	"image/png"
 	"strconv"
 
-	"github.com/distorch/distorch/internal/testing/comfyworker"
+	"github.com/distorch/distorch/test/support/comfyworker"
 )
 
 // fileWorkflow is a prompt with an input file in the place of its %q, and a seed in the place of its %d.

@@ -11,7 +11,7 @@ import (
 	"regexp"
 	"strings"
 
-	"github.com/distorch/distorch/internal/testing/cluster"
+	"github.com/distorch/distorch/test/support/cluster"
 )
 
 const (

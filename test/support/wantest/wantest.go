@@ -14,12 +14,12 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/distorch/distorch/internal/testing/weights"
 	"github.com/distorch/distorch/model/arch"
 	"github.com/distorch/distorch/model/arch/wan"
 	"github.com/distorch/distorch/model/safetensors"
 	"github.com/distorch/distorch/model/sampling"
 	"github.com/distorch/distorch/model/tensor"
+	"github.com/distorch/distorch/test/support/weights"
 )
 
 // deviation is the standard deviation of the weights.
