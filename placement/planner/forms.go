@@ -7,7 +7,7 @@ import (
 	"slices"
 
 	"github.com/distorch/distorch/placement"
-	"github.com/distorch/distorch/placement/rivals"
+	"github.com/distorch/distorch/placement/baselines"
 )
 
 // A plan is found in one weight form, but a cluster with other nodes or constraints may prefer the other. So every
@@ -68,13 +68,13 @@ func allocatable(p placement.Problem, node placement.NodeID, device string) plac
 	return 0
 }
 
-// improveRivals gives each of other programs' rules its best form.
-func (p *Placed) improveRivals(outcomes []rivals.Outcome) error {
+// improveBaselines gives each of other programs' rules its best form.
+func (p *Placed) improveBaselines(outcomes []baselines.Outcome) error {
 	for _, form := range p.Forms {
 		if form.Model.Weights() == p.Problem.Model.Weights() {
 			continue
 		}
-		others, err := rivals.Compare(p.inForm(p.Problem, form), p.Plan.StepSeconds)
+		others, err := baselines.Compare(p.inForm(p.Problem, form), p.Plan.StepSeconds)
 		if err != nil {
 			return err
 		}

@@ -233,7 +233,7 @@ func (p *Placed) Report(queue, explain bool) (*report.Report, error) {
 		Queue: queue || explain, Alternatives: explain, Baselines: explain, Sensitivity: explain, Variants: p.Variants, Place: p.placeVariation,
 	})
 	if !isBrowser && err == nil && explain {
-		err = p.improveRivals(r.Baselines)
+		err = p.improveBaselines(r.Baselines)
 	}
 	if err != nil {
 		return nil, err

@@ -21,7 +21,7 @@ import (
 
 	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/placement"
-	"github.com/distorch/distorch/placement/rivals"
+	"github.com/distorch/distorch/placement/baselines"
 	"github.com/distorch/distorch/placement/whatif"
 )
 
@@ -33,22 +33,22 @@ const Schema = "distorch.plan/1"
 type Report struct {
 	Schema string `json:"schema"`
 	placement.Plan
-	Model        string           `json:"model,omitempty"`      // these four are filled in by the caller
-	DType        string           `json:"dtype,omitempty"`      // of the computation
-	Stored       string           `json:"stored,omitempty"`     // dtype of the weights
-	Workload     string           `json:"workload,omitempty"`   // as --workload takes it
-	Size         int              `json:"batch_size,omitempty"` // requests of a batch
-	LoRAs        []LoRA           `json:"loras,omitempty"`      // filled in by the caller too
-	Unused       []Unused         `json:"unused"`
-	IfLost       []Loss           `json:"if_lost"`
-	Notes        []string         `json:"notes"`
-	Numerics     string           `json:"numerics"`  // "equals one device (...)"; empty where a class is not known
-	Published    []string         `json:"published"` // devices and links whose rates are specifications, not measurements
-	Queue        *Queue           `json:"queue,omitempty"`
-	Alternatives []Alternative    `json:"alternatives"`
-	Baselines    []rivals.Outcome `json:"rivals"`
-	Sensitivity  []Gain           `json:"sensitivity"`
-	WhatIf       []whatif.Row     `json:"what_if,omitempty"` // filled in by the caller
+	Model        string              `json:"model,omitempty"`      // these four are filled in by the caller
+	DType        string              `json:"dtype,omitempty"`      // of the computation
+	Stored       string              `json:"stored,omitempty"`     // dtype of the weights
+	Workload     string              `json:"workload,omitempty"`   // as --workload takes it
+	Size         int                 `json:"batch_size,omitempty"` // requests of a batch
+	LoRAs        []LoRA              `json:"loras,omitempty"`      // filled in by the caller too
+	Unused       []Unused            `json:"unused"`
+	IfLost       []Loss              `json:"if_lost"`
+	Notes        []string            `json:"notes"`
+	Numerics     string              `json:"numerics"`  // "equals one device (...)"; empty where a class is not known
+	Published    []string            `json:"published"` // devices and links whose rates are specifications, not measurements
+	Queue        *Queue              `json:"queue,omitempty"`
+	Alternatives []Alternative       `json:"alternatives"`
+	Baselines    []baselines.Outcome `json:"rivals"`
+	Sensitivity  []Gain              `json:"sensitivity"`
+	WhatIf       []whatif.Row        `json:"what_if,omitempty"` // filled in by the caller
 
 	Precision string `json:"precision,omitempty"` // filled in by the caller; empty: exact
 	// ComfyUIAlone is filled in by the caller. It is nil if no node has a GPU.
@@ -112,7 +112,7 @@ func New(p placement.Problem, plan *placement.Plan, opt Options) (*Report, error
 		r.Plan.Unused = s.explainUnused()
 	}
 	if opt.Baselines && s.err == nil {
-		r.Baselines, s.err = rivals.Compare(p, plan.StepSeconds)
+		r.Baselines, s.err = baselines.Compare(p, plan.StepSeconds)
 	}
 	if opt.Sensitivity && !plan.Forced {
 		r.Sensitivity = s.sensitivity(opt.Variants)

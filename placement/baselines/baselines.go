@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package rivals computes baselines: it partitions a model by the rules of other programs and prices the result
+// Package baselines partitions a model by the rules of other programs and prices the result
 // with distorch's cost model.
 //
 // The rules decide how many blocks each host runs, and in which order. The solver then chooses the best
@@ -11,7 +11,7 @@
 //
 // placement/report and the benchmarks import it. It is pure: it must not import os, net, context, sync, a
 // logger or a clock.
-package rivals
+package baselines
 
 import (
 	"cmp"
