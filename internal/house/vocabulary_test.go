@@ -79,12 +79,7 @@ func TestVocabulary(t *testing.T) {
 var plainFolders = []string{
 	"agent/device", "agent/diagnose", "agent/examine", "agent/serve",
 	"coordinator/comfy/internal/filestore", "coordinator/comfy/pool", "coordinator/numerics",
-	"model/arch/flux", "model/arch/flux2", "model/arch/hunyuan", "model/arch/mochi", "model/arch/nextdit",
-	"model/arch/qwenimage", "model/arch/qwenimage21", "model/arch/sd35", "model/arch/wan",
-	"model/checkpoint", "model/demo", "model/footprint", "model/graph/columns", "model/graph/refexec",
-	"model/graph/wire", "model/internal", "model/naming", "model/numeric", "model/safetensors",
-	"model/sampling", "model/source", "model/tensor",
-	"placement/allocation", "placement/byhand", "placement/catalogue", "placement/report", "placement/whatif",
+	"model", "placement",
 	"transport", "verify/tokens.go",
 }
 
