@@ -16,40 +16,40 @@ import (
 var arrows = map[string][]string{
 	".":                             {}, // what the command carries of the root's files
 	"cmd":                           {".", "agent", "coordinator", "internal", "model", "placement", "proto", "store", "transport", "verify"},
-	"bench":                         {"test/support", "agent", "coordinator", "internal", "model", "placement", "proto", "store", "transport"},
-	"test/chaos":                    {"coordinator/farm", "test/support", "model"},
+	"bench":                         {"agent", "coordinator", "internal", "model", "placement", "proto", "store", "test/support", "transport"},
+	"test/chaos":                    {"coordinator/farm", "model", "test/support"},
 	"test/comfyclients":             {"coordinator/comfy", "test/support"},
 	"test/footprint":                {"agent", "coordinator/reconcile", "model"},
 	"test":                          {"coordinator/farm"},
+	"test/support":                  {"model"},
+	"test/support/cluster":          {"model", "transport/identity"},
+	"test/support/clusters":         {"placement"},
 	"verify":                        {"agent", "model"},
 	"coordinator":                   {"internal/event", "internal/problems", "model", "placement", "proto", "store", "transport"},
 	"coordinator/reconcile":         {"internal/event", "model", "placement"},
 	"coordinator/runcore":           {},
 	"coordinator/internal/health":   {},
 	"coordinator/internal/copyplan": {},
+	"coordinator/farm":              {},
 	"agent":                         {"internal/event", "internal/problems", "model", "proto", "store", "transport"},
 	"agent/engine":                  {"agent/device", "model"},
 	"agent/stagecore":               {},
+	"agent/trial":                   {"agent/calibration", "agent/device", "agent/engine", "model"},
 	"transport":                     {"proto"},
 	"store":                         {"proto", "transport/identity"}, // who wrote a key is told by its certificate
 	"store/records":                 {},
 	"placement":                     {"model"},
+	"placement/planner":             {"model", "placement"},
 	"model":                         {},
 	"model/graph/wire":              {"model", "proto"},
 	"proto":                         {},
 	"internal/base":                 {},
 	"internal/build":                {},
 	"internal/event":                {"proto"},
-	"coordinator/farm":              {},
 	"internal/house":                {},
 	"internal/kernels":              {},
 	"internal/page":                 {},
-	"placement/planner":             {"model", "placement"},
 	"internal/problems":             {"proto"},
-	"test/support":                  {"model"},
-	"test/support/cluster":          {"model", "transport/identity"},
-	"test/support/clusters":         {"placement"},
-	"agent/trial":                   {"agent/calibration", "agent/device", "agent/engine", "model"},
 }
 
 // everywhere lists the folders that any package may import.
@@ -241,6 +241,28 @@ func TestArrowsHaveNoCycle(t *testing.T) {
 				if back == from {
 					t.Errorf("%s and %s may import each other", from, to)
 				}
+			}
+		}
+	}
+}
+
+// layers lists the product's top-level folders from the top down.
+var layers = [][]string{{"cmd"}, {"verify"}, {"coordinator", "agent"}, {"placement", "store"}, {"model", "transport"}, {"internal"}, {"proto"}}
+
+// TestArrowsPointDownwards checks that the rules let a folder import only itself and lower layers.
+func TestArrowsPointDownwards(t *testing.T) {
+	layerOf := func(folder string) (top string, layer int) {
+		top, _, _ = strings.Cut(folder, "/")
+		return top, slices.IndexFunc(layers, func(tops []string) bool { return slices.Contains(tops, top) })
+	}
+	for folder, allowed := range arrows {
+		top, layer := layerOf(folder)
+		if layer < 0 {
+			continue
+		}
+		for _, imported := range allowed {
+			if other, below := layerOf(imported); imported != "." && other != top && below <= layer {
+				t.Errorf("%s may import %s, which is not in a lower layer; move the package to its subject", folder, imported)
 			}
 		}
 	}
