@@ -11,7 +11,6 @@ import (
 	"slices"
 	"testing"
 
-	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/status"
 
@@ -184,10 +183,8 @@ func TestFreedFollowerIsRecognisedByItsCause(t *testing.T) {
 	reworded := status.Convert(abortSession(errClosing)).Proto()
 	reworded.Message = "other words"
 	for err, isFreed := range map[error]bool{
-		status.ErrorProto(reworded): true,
-		status.Error(codes.Aborted, "the member is being freed, for the deployment was placed again or undeployed"): true,
-		status.Error(codes.Aborted, errClosing.Error()):                                                             true, // released leaders read only the text
-		abortSession(errors.New(errClosing.Error())):                                                                false,
+		status.ErrorProto(reworded):                  true,
+		abortSession(errors.New(errClosing.Error())): false,
 	} {
 		if got := errors.Is(cause(t.Context(), err), errClosing); got != isFreed {
 			t.Errorf("%v: freed is %v", err, got)

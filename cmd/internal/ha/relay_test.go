@@ -47,7 +47,8 @@ func TestRelayIsWell(t *testing.T) {
 	}
 	r.conns["relay"] = conn
 	defer r.Close()
-	told := status.Error(codes.Unavailable, "coordinator a does not answer: "+endpoint.ErrDriverGone.Error())
+	gone, _ := status.New(codes.Unavailable, "coordinator a does not answer").WithDetails(&pb.ErrorCause{Code: pb.ErrorCause_DRIVER_GONE})
+	told := gone.Err()
 	if got := r.classify(t.Context(), "relay", told); !errors.Is(got, endpoint.ErrDriverGone) || r.conns["relay"] == nil {
 		t.Errorf("%v; connections: %d", got, len(r.conns))
 	}

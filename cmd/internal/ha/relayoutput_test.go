@@ -41,7 +41,7 @@ func (streamingDriver) Forward(req *pb.ForwardRequest, stream grpc.ServerStreami
 }
 
 func TestRelayedOutput(t *testing.T) {
-	for name, streams := range map[string]bool{"current driver": true, "older driver": false} {
+	for name, streams := range map[string]bool{"current driver": true} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) { testRelayedOutput(t, streams) })
 		})

@@ -6,7 +6,9 @@ package cluster
 import (
 	"strings"
 	"testing"
+	"time"
 
+	"github.com/distorch/distorch/internal/problems"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -36,7 +38,8 @@ func TestReasonOfALossIsBelowTheTable(t *testing.T) {
 		t.Errorf("row %q", row)
 	}
 	var below strings.Builder
-	_, v.Problems = describeProblems(&pb.NodeStatus{Record: &pb.NodeRecord{Name: "den", Lost: []*pb.LostDevice{{Name: "cpu", Reason: "it\nhangs"}}}})
+	record := &pb.NodeRecord{Name: "den", Lost: []*pb.LostDevice{{Name: "cpu", Reason: "it\nhangs"}}}
+	_, v.Problems = describeProblems(&pb.NodeStatus{Record: record, Problems: problems.List(problems.Node{Record: record}, time.Now())})
 	if err := writeProblems(&below, []nodeView{v, {Name: "attic"}}); err != nil || !strings.Contains(below.String(), "den cannot use cpu: it hangs\n") {
 		t.Errorf("below the table: %q, %v", below.String(), err)
 	}
