@@ -500,10 +500,8 @@ class Plan:
         else:
             body = {"model": entry["id"], "workload": workload or USUAL, **options}
         instead = "?deployment=" + urllib.parse.quote(name) if name else ""  # it has its own memory again
-        answer, knows_precision = precisions.send(lambda spec: endpoint_state.cluster.client().send("POST", "/v1/plan" + instead, spec, 60), body)
+        answer = endpoint_state.cluster.client().send("POST", "/v1/plan" + instead, body, 60)
         text = answer.get("text", "").strip()
-        if not knows_precision:
-            text += "\n" + precisions.OLD_COORDINATOR
         if not answer.get("feasible") and answer.get("message", "") not in text:
             text = "\n".join(t for t in (answer["message"], text) if t)
         if not answer.get("report"):

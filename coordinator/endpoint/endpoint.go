@@ -76,14 +76,15 @@ func (d Deployment) fitsNowhere() bool {
 	return len(d.Plan.GetStages()) == 0 && d.Plan.GetInfeasible() != ""
 }
 
-// Plans looks up deployments by name.
+// Plans looks up deployments by name, and keeps them loaded for runs.
 type Plans interface {
 	Deployment(ctx context.Context, name string) (Deployment, error)
-}
-
-// changeNotifier is the optional part of Plans that signals when to look a deployment up again.
-type changeNotifier interface {
-	Changed() <-chan struct{} // closed when any record of the cluster has changed
+	// Changed returns a channel that is closed when any record of the cluster has changed.
+	Changed() <-chan struct{}
+	// Hold keeps a deployment from being evicted during a run's request, and EndRun ends that run's claim.
+	// Runs that come over gRPC call them here. Package web calls them for its own.
+	Hold(ctx context.Context, deployment, run string, begun bool) (release func(), err error)
+	EndRun(client, run string)
 }
 
 // Config configures a Server. Log and Events may be nil.
@@ -236,10 +237,6 @@ type cachedDeployment struct {
 // Deployment returns a deployment's current state. The state of a ready deployment is cached until
 // something in the cluster changes.
 func (s *Server) Deployment(ctx context.Context, name string) (Deployment, error) {
-	c, ok := s.cfg.Plans.(changeNotifier)
-	if !ok {
-		return s.cfg.Plans.Deployment(ctx, name)
-	}
 	s.mu.Lock()
 	known, ok := s.deployments[name]
 	s.mu.Unlock()
@@ -250,7 +247,7 @@ func (s *Server) Deployment(ctx context.Context, name string) (Deployment, error
 			return known.deployment, nil
 		}
 	}
-	changed := c.Changed()
+	changed := s.cfg.Plans.Changed()
 	d, err := s.cfg.Plans.Deployment(ctx, name)
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -264,10 +261,7 @@ func (s *Server) Deployment(ctx context.Context, name string) (Deployment, error
 // nowhere, it returns a *NotReadyError, unless the run has begun and no file was replaced.
 func (s *Server) Await(ctx context.Context, name string, begun bool) (Deployment, error) {
 	for {
-		var changed <-chan struct{}
-		if c, ok := s.cfg.Plans.(changeNotifier); ok {
-			changed = c.Changed()
-		}
+		changed := s.cfg.Plans.Changed()
 		d, err := s.Deployment(ctx, name)
 		switch {
 		case err != nil:
@@ -276,8 +270,6 @@ func (s *Server) Await(ctx context.Context, name string, begun bool) (Deployment
 			return d, &NotReadyError{name, d.Message}
 		case d.Graph != nil && len(d.Plan.GetStages()) > 0:
 			return d, nil
-		case changed == nil:
-			return d, &NotReadyError{name, d.Message}
 		}
 		select {
 		case <-changed:

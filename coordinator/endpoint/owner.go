@@ -624,13 +624,12 @@ func (o *owner) reportFailure(a runcore.Blame) {
 
 // refresh reads the deployment's current state in the background and passes it to applyDeployment.
 func (o *owner) refresh() {
-	c, ok := o.server.cfg.Plans.(changeNotifier)
-	if !ok || o.refreshing {
+	if o.refreshing {
 		return
 	}
 	o.refreshing = true
 	o.server.group.Go(func() {
-		changed := c.Changed()
+		changed := o.server.cfg.Plans.Changed()
 		ctx, cancel := context.WithTimeout(o.server.ctx, refreshTimeout)
 		defer cancel()
 		d, err := o.server.Deployment(ctx, o.name)

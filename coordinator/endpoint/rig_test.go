@@ -125,6 +125,10 @@ func (w *stages) Changed() <-chan struct{} {
 	return w.newer
 }
 
+func (*stages) Hold(context.Context, string, string, bool) (func(), error) { return func() {}, nil }
+
+func (*stages) EndRun(string, string) {}
+
 func (w *stages) Deployment(_ context.Context, name string) (Deployment, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()

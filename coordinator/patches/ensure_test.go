@@ -79,6 +79,13 @@ func (p *plane) State(context.Context) (*store.State, <-chan struct{}, error) {
 	return &st, p.newer, nil
 }
 
+func (p *plane) ReadState(ctx context.Context) (*store.State, error) {
+	st, _, err := p.State(ctx)
+	return st, err
+}
+
+func (*plane) ForecastLoRAs(context.Context, string, []string) (float64, error) { return 1, nil }
+
 func (p *plane) Readiness(st *store.State, deployment string) (bool, string, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -15,13 +15,6 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// forecaster is the optional part of Deployments that tells what LoRAs cost.
-type forecaster interface {
-	// ForecastLoRAs returns the seconds of a forward if a deployment had exactly these LoRAs of
-	// clients, or +Inf if it would not fit.
-	ForecastLoRAs(ctx context.Context, deployment string, digests []string) (float64, error)
-}
-
 // maxSlowdown is the factor by which idle LoRAs may lengthen a forward before they are evicted.
 // It is above 1 so that small LoRAs stay loaded for a user who alternates between them.
 const maxSlowdown = 1.03
@@ -43,8 +36,8 @@ func (p *Patches) isBusy(deployment, digest string) bool {
 // evict removes idle LoRAs from next, the least recently used first, until the others do not slow
 // the request. The error is ResourceExhausted if only LoRAs of other runs keep it from fitting.
 func (c *change) evict(ctx context.Context, next []string) ([]string, error) {
-	planner, ok := c.cfg.Deployments.(forecaster)
-	if !ok || len(next) == len(c.digests) {
+	planner := c.cfg.Deployments
+	if len(next) == len(c.digests) {
 		return next, nil
 	}
 	idle := slices.DeleteFunc(slices.Clone(next), func(d string) bool { return slices.Contains(c.digests, d) || c.isBusy(c.deployment, d) })

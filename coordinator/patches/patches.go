@@ -39,6 +39,11 @@ type Deployments interface {
 	Announce(ctx context.Context, r *pb.ModelRecord) error
 	// Forget removes a LoRA's record, if it is still of the revision.
 	Forget(ctx context.Context, id string, revision int64) error
+	// ReadState returns a state with all earlier writes.
+	ReadState(ctx context.Context) (*store.State, error)
+	// ForecastLoRAs returns the seconds of a forward if a deployment had exactly these LoRAs of
+	// clients, or +Inf if it would not fit.
+	ForecastLoRAs(ctx context.Context, deployment string, digests []string) (float64, error)
 }
 
 // Config of Patches. Log may be nil.

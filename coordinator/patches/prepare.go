@@ -11,20 +11,11 @@ import (
 	"github.com/distorch/distorch/store"
 )
 
-// stateReader is the optional part of Deployments that returns a state with all earlier writes.
-type stateReader interface {
-	ReadState(ctx context.Context) (*store.State, error)
-}
-
 // Prepare gives a deployment that is about to be placed the LoRAs of its next run, and removes idle ones, so
 // that it loads once. With isSecond, it changes the second model of the deployment's pair. It does not wait
 // for the load. It only logs errors, because Ensure reports them to the run's first forward.
 func (p *Patches) Prepare(ctx context.Context, deployment string, isSecond bool, digests []string, file func(digest string) (string, error)) {
-	reader, ok := p.cfg.Deployments.(stateReader)
-	if !ok {
-		return
-	}
-	st, err := reader.ReadState(ctx)
+	st, err := p.cfg.Deployments.ReadState(ctx)
 	if err == nil {
 		if isSecond {
 			deployment = st.Specs[deployment].Value.GetSecond()

@@ -343,7 +343,7 @@ func (d *eventDelegate) notify(k EventKind, n *memberlist.Node) {
 	}
 	size := len(d.g.members)
 	d.g.membersMu.Unlock()
-	if k == Failed {
+	if k == Failed || k == Left { // It may return at another address.
 		d.g.areSeedsStale.Store(true)
 	}
 	d.isLeaving = d.isLeaving || n.Name == d.g.cfg.Meta.ID && m.Meta.Leaving

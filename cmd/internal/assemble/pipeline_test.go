@@ -69,6 +69,12 @@ func (r *rig) Deployment(context.Context, string) (endpoint.Deployment, error) {
 	return endpoint.Deployment{Plan: r.plan, Graph: r.graph, Ready: true}, nil
 }
 
+func (*rig) Changed() <-chan struct{} { return nil }
+
+func (*rig) Hold(context.Context, string, string, bool) (func(), error) { return func() {}, nil }
+
+func (*rig) EndRun(string, string) {}
+
 func (r *rig) newNode(ctx context.Context, role identity.Role, name string) *node.Node {
 	r.t.Helper()
 	creds, err := r.ca.Issue(identity.Subject{Role: role, Name: name}, time.Now())

@@ -271,6 +271,7 @@ func (m *Membership) Register(ctx context.Context, st *store.Store, r *pb.Coordi
 	r.JoinedUnix = time.Now().Unix()
 	if old, err := store.Get(ctx, st, store.CoordinatorKey(r.Id)); err == nil {
 		r.JoinedUnix = old.Value.GetJoinedUnix()
+		r.ProtoReflect().SetUnknown(old.Value.ProtoReflect().GetUnknown()) // Another release reads these during an upgrade.
 	}
 	_, err := store.Put(ctx, st, store.CoordinatorKey(r.Id), r)
 	return err
