@@ -37,6 +37,8 @@ type dispatcher struct {
 	unloads  map[string]uint64 // the last WorkerStatus.Unloads, by worker
 	refused  []string          // demands with demandState.refused
 	outage   error             // why the whole blob store cannot be read, or nil
+	// isOrderHeld means that checkStateOrder has caused one of the refusals. Any change of the queue may end that.
+	isOrderHeld bool
 }
 
 func newDispatcher(owner *driver) *dispatcher {
@@ -70,6 +72,7 @@ func (d *dispatcher) dispatch(ctx context.Context) {
 		case <-recheck:
 		case <-changed:
 		}
+		d.forgetOrderHolds()
 	}
 }
 
@@ -166,12 +169,15 @@ func (d *dispatcher) resolveDemand(ctx context.Context, e *entry) {
 		p, err = d.checkLate(ctx, e)
 	}
 	var candidates []Candidate
+	var packs []string
 	if err == nil {
 		candidates, err = d.backend.Candidates(p)
+		packs = d.backend.StatefulPacks(p)
 	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if e.isPending() {
+		d.queue.demands[e.plan.Demand].packs = packs
 		d.setCandidates(e, candidates, err)
 	}
 }
@@ -201,6 +207,11 @@ func (d *dispatcher) startOn(ctx context.Context, start schedule.Start, isBehind
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if e.life.State() != promptcore.Waiting || d.paused || d.queue.held[e.batch] {
+		return
+	}
+	if err := d.checkStateOrder(e, start.Worker); err != nil {
+		d.isOrderHeld = true
+		d.noteRefusal(e, start.Worker, err)
 		return
 	}
 	lease, err := d.backend.ReserveOn(p, start.Worker)
@@ -243,7 +254,7 @@ func (d *dispatcher) forgetRefusals() {
 			}
 		}
 	}
-	d.refused = nil
+	d.refused, d.isOrderHeld = nil, false
 }
 
 // maintainSchedule does the scheduler's periodic work until ctx ends.

@@ -98,6 +98,7 @@ func (d *driver) step(ev promptcore.Event, entries ...*entry) (fx effects) {
 	fx.receipt = d.writer.Submit(fx.changes...)
 	if fx.isHandled && (ev == promptcore.Accepted || ev == promptcore.Withdrawn) {
 		d.tellQueue() // once for all entries
+		d.wakeUp()    // a withdrawn prompt may have held later ones; see checkStateOrder
 	}
 	return fx
 }

@@ -95,6 +95,8 @@ func (b *fakeBackend) Candidates(*Prompt) (all []Candidate, err error) {
 	return all, nil
 }
 
+func (*fakeBackend) StatefulPacks(*Prompt) []string { return nil }
+
 func (b *fakeBackend) ReserveOn(p *Prompt, worker string) (Lease, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()

@@ -45,7 +45,8 @@ type demandState struct {
 	// isResolved is false if the following fields are not set or out of date.
 	isResolved bool
 	candidates []Candidate
-	problem    string // why no worker can run the prompts, or ""
+	problem    string   // why no worker can run the prompts, or ""
+	packs      []string // see Scheduler.StatefulPacks
 	// refused are the candidates that refused a reservation since the workers last changed.
 	refused []string
 	// isLogged is true once the log has said that no worker can run the prompts.

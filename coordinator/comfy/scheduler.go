@@ -10,6 +10,8 @@ type Scheduler interface {
 	Workers() (all []WorkerStatus, revision uint64)
 	// Candidates returns the live workers that can run p, busy or not. The error says why there is none.
 	Candidates(p *Prompt) ([]Candidate, error)
+	// StatefulPacks returns the node packs whose state p may use. Prompts that share one start in the queue's order.
+	StatefulPacks(p *Prompt) []string
 	// ReserveOn reserves the named worker for p. It returns ErrBusy if the worker is not free, or
 	// can no longer run p, and ErrPassedOn if it would still take similar prompts.
 	ReserveOn(p *Prompt, worker string) (Lease, error)

@@ -39,14 +39,14 @@ func (p *Pool) leaseFor(w *worker, pr *comfy.Prompt) (comfy.Lease, error) {
 	if p.awaitsPeer(w, d) {
 		return nil, comfy.ErrBusy
 	}
-	isStateful := len(p.findStatefulNodes(d)) > 0
-	if isStateful && (!p.absent.isLoaded || p.cuts.stateful > 0) {
+	packs := p.listStatefulPacks(d)
+	if slices.ContainsFunc(packs, func(pack string) bool { return p.isHomeUndecided(pack) || p.cuts.stateful[pack] > 0 }) {
 		return nil, comfy.ErrBusy
 	}
 	if w.hasGivenUp(pr.ID) && p.hasUntriedWorker(pr) {
 		return nil, comfy.ErrPassedOn
 	}
-	if !isStateful && len(pr.Assigned) == 0 && len(p.unevenness().models) == 0 && len(p.missing(w, d)) == 0 {
+	if len(packs) == 0 && len(pr.Assigned) == 0 && len(p.unevenness().models) == 0 && len(p.missing(w, d)) == 0 {
 		return p.newLease(w, pr), nil
 	}
 	able, plan, _ := p.findStart(pr, p.liveWorkersLocked()) //nolint:errcheck // an error leaves both empty, and Check reports it
@@ -76,7 +76,9 @@ func (p *Pool) leaseCut(w *worker, plan *cutPlan) (comfy.Lease, error) {
 		}
 	}
 	c := &cutLease{plan: plan, name: w.registration.Name, held: p.newLease(w, plan.demandOf(&plan.parts[0]))}
-	p.cuts.stateful += oneIf(len(plan.demand.stateful) > 0)
+	for _, n := range plan.demand.stateful {
+		p.cuts.stateful[n.pack]++
+	}
 	c.stopped, c.stopParts = context.WithCancel(context.Background())
 	return c, nil
 }
@@ -100,8 +102,10 @@ func (c *cutLease) Release() {
 		p := c.plan.pool
 		p.mu.Lock()
 		defer p.mu.Unlock()
+		for _, n := range c.plan.demand.stateful {
+			p.cuts.stateful[n.pack]--
+		}
 		if len(c.plan.demand.stateful) > 0 {
-			p.cuts.stateful--
 			p.notify()
 		}
 	})

@@ -26,9 +26,9 @@ const maxSuspected = 10_000
 // cutState is the pool's state for prompts that are split among workers. The pool's lock guards it.
 type cutState struct {
 	waiting []*waitingPart // oldest first
-	// stateful counts the running prompts that may have state. Their home is free between two parts, but a later
-	// prompt must not overtake them there.
-	stateful  int
+	// stateful counts the running prompts that may have state, by pack. Their home is free between two parts, but a
+	// later prompt of that pack must not overtake them there.
+	stateful  map[string]int
 	suspected map[cut.Signature]bool // values that workers have reported as live objects
 }
 

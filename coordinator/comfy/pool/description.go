@@ -20,6 +20,7 @@ type descriptionHeader struct {
 	Renamed    map[string][]comfy.Replacement `json:"renamed,omitempty"`
 	Sizes      []modelSize                    `json:"sizes,omitempty"`
 	Embeddings []string                       `json:"embeddings,omitempty"`
+	States     []string                       `json:"states,omitempty"`
 }
 
 type modelSize struct {
@@ -38,12 +39,13 @@ func (w *worker) copyDescription(as Registration) *worker {
 
 // describesSame reports whether two workers have the same node classes, files and version. The pool's lock is held.
 func (w *worker) describesSame(o *worker) bool {
-	return w.digest == o.digest && w.stats.System.ComfyUIVersion == o.stats.System.ComfyUIVersion && slices.Equal(w.inventory.embeddings, o.inventory.embeddings)
+	return w.digest == o.digest && w.stats.System.ComfyUIVersion == o.stats.System.ComfyUIVersion &&
+		slices.Equal(w.inventory.embeddings, o.inventory.embeddings) && slices.Equal(w.inventory.states, o.inventory.states)
 }
 
 // encodeDescription returns the stored form of a worker. The pool's lock is held.
 func (w *worker) encodeDescription(objectInfo []byte) ([]byte, error) {
-	h := descriptionHeader{Name: w.registration.Name, Stats: w.stats, Features: w.features, Renamed: w.renamed, Embeddings: w.inventory.embeddings}
+	h := descriptionHeader{Name: w.registration.Name, Stats: w.stats, Features: w.features, Renamed: w.renamed, Embeddings: w.inventory.embeddings, States: w.inventory.states}
 	h.Stats.System.Argv = publicFlags(h.Stats.System.Argv)
 	for f, n := range w.sizes {
 		h.Sizes = append(h.Sizes, modelSize{f.input, f.name, n})
@@ -69,6 +71,6 @@ func (p *Pool) decodeDescription(encoded []byte) (*worker, error) {
 	}
 	return &worker{
 		pool: p, registration: Registration{Name: h.Name}, classes: classes, digest: sha256.Sum256(objectInfo), listed: listedFiles(classes),
-		modelFiles: modelFiles(classes), sizes: sizes, renamed: h.Renamed, inventory: newInventory(h.Embeddings, h.Stats.System.OS, nil), stats: h.Stats, features: h.Features,
+		modelFiles: modelFiles(classes), sizes: sizes, renamed: h.Renamed, inventory: newInventory(h.Embeddings, h.States, h.Stats.System.OS, nil), stats: h.Stats, features: h.Features,
 	}, nil
 }

@@ -86,7 +86,7 @@ func (p *Pool) chooseRecipients(f *comfy.Forwarded) ([]*worker, error) {
 		return workers[i : i+1], nil
 	}
 	if f.IsChat {
-		w, err := p.findChatWorker(workers)
+		w, err := p.findChatWorker(workers, cmp.Or(body.Text("filename"), f.Query.Get("filename")))
 		return []*worker{w}, err
 	}
 	isAsking := func(w *worker) int { return oneIf(w.registration.Name == f.Worker) }

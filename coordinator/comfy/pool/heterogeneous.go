@@ -160,15 +160,21 @@ func (n node) embeddings() (names []string) {
 	return names
 }
 
+// isConnecting reports whether a worker that is not autoscaled is in its first attempt to connect. The lock is held.
+func (p *Pool) isConnecting() bool {
+	for _, w := range p.workers {
+		if w.session == 0 && w.problem == "" && !w.registration.Scaled {
+			return true
+		}
+	}
+	return false
+}
+
 // awaitsPeer reports whether w would ignore a part of a prompt while another worker is still in its first attempt
 // to connect. After a restart of the coordinator, the first worker to connect would otherwise take that prompt.
 // The lock is held.
 func (p *Pool) awaitsPeer(w *worker, d *demand) bool {
-	isConnecting := !p.absent.isLoaded
-	for _, o := range p.workers {
-		isConnecting = isConnecting || o.session == 0 && o.problem == "" && !o.registration.Scaled
-	}
-	if !isConnecting {
+	if p.absent.isLoaded && !p.isConnecting() {
 		return false
 	}
 	for _, n := range d.parsed().nodes {

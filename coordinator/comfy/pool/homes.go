@@ -4,7 +4,6 @@
 package pool
 
 import (
-	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -23,12 +22,20 @@ import (
 // homesName takes the place of a worker's name among the stored descriptions. No worker can have that name.
 const homesName = "/homes"
 
+// podReturnInGraces is how long a new pool waits for the registration of an autoscaled home, in multiples of
+// Config.Grace. A pod is registered once it is ready, and it is not ready while it loads a model.
+const podReturnInGraces = 12
+
 // home is the worker that holds a node pack's state.
 type home struct {
 	Worker string `json:"worker"`
 	Class  string `json:"class"` // of the node for which it was chosen
 	// EndedAt is when its ComfyUI was last found to have ended, which loses the state in memory. It may be zero.
-	EndedAt time.Time `json:"ended_at,omitzero"`
+	EndedAt  time.Time `json:"ended_at,omitzero"`
+	IsScaled bool      `json:"scaled,omitzero"`
+
+	// awaitedUntil is the time until which it counts without a registration. It may be zero.
+	awaitedUntil time.Time
 }
 
 // workerPack is a worker's name with the name of a pack that it has.
@@ -45,19 +52,57 @@ func listPacks(workers []*worker) map[workerPack]bool {
 	return packs
 }
 
-// canBeHome reports whether a worker is registered and has a pack. A registered worker may be absent, because it
-// still holds the state. An autoscaled one does not return. The lock is held.
+// canBeHome reports whether a worker is registered and has a pack. It may be absent, because it still holds the
+// state. The lock is held.
 func (p *Pool) canBeHome(name, pack string) bool {
-	w := p.workers[name]
-	return w != nil && (w.live || !w.registration.Scaled) && p.unevenness().packs[workerPack{name, pack}]
+	return p.workers[name] != nil && p.unevenness().packs[workerPack{name, pack}]
 }
 
 // homeOf returns the name of a pack's home, or "" if it has none. The lock is held.
 func (p *Pool) homeOf(pack string) string {
-	if name := p.homes[pack].Worker; p.canBeHome(name, pack) {
-		return name
+	h := p.homes[pack]
+	w := p.workers[h.Worker]
+	isAwaited := w == nil && time.Now().Before(h.awaitedUntil)
+	isUndescribed := w != nil && h.IsScaled && w.classes == nil // the classes of pods are not stored
+	if isAwaited || isUndescribed || p.canBeHome(h.Worker, pack) {
+		return h.Worker
 	}
 	return ""
+}
+
+// stopAwaitingHome ends the wait for a worker's registration, because that worker has been removed. The lock is held.
+func (p *Pool) stopAwaitingHome(name string) {
+	for pack, h := range p.homes {
+		if h.Worker == name {
+			h.awaitedUntil = time.Time{}
+			p.homes[pack] = h
+		}
+	}
+}
+
+// isLive reports whether a worker is registered and connected. The lock is held.
+func (p *Pool) isLive(name string) bool { return p.workers[name] != nil && p.workers[name].live }
+
+// isHomeUndecided reports whether it is too early to choose a pack's home. The stored homes may be unread, and a
+// worker that is connecting may have model states. The lock is held.
+func (p *Pool) isHomeUndecided(pack string) bool {
+	return !p.absent.isLoaded || pack == modelStatePack && p.homeOf(pack) == "" && p.isConnecting()
+}
+
+// StatefulPacks implements comfy.Scheduler.
+func (p *Pool) StatefulPacks(pr *comfy.Prompt) []string {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.listStatefulPacks(&demand{Prompt: pr})
+}
+
+// listStatefulPacks returns the sorted packs whose state a demand may use. The lock is held.
+func (p *Pool) listStatefulPacks(d *demand) (packs []string) {
+	for _, n := range p.findStatefulNodes(d) {
+		packs = append(packs, n.pack)
+	}
+	slices.Sort(packs)
+	return slices.Compact(packs)
 }
 
 // countHomes returns the number of packs whose home a worker is. The lock is held.
@@ -80,11 +125,12 @@ func (p *Pool) lackedState(w *worker, d *demand) (out []string) {
 	return slices.Compact(out)
 }
 
-// chooseHomes gives a home among the workers to each pack of a demand that has none. It prefers a worker that can run
-// the whole prompt, and then the home of other packs, so that later prompts can combine them. The lock is held.
+// chooseHomes gives a home among the workers to each pack of a demand that has none. It prefers a worker that has
+// the prompt's model states, then one that can run the whole prompt, and then the home of other packs, so that later
+// prompts can combine them. The lock is held.
 func (p *Pool) chooseHomes(d *demand, workers []*worker) {
 	for _, n := range p.findStatefulNodes(d) {
-		if !p.absent.isLoaded || p.homeOf(n.pack) != "" {
+		if p.isHomeUndecided(n.pack) || p.homeOf(n.pack) != "" {
 			continue
 		}
 		var best *worker
@@ -93,13 +139,17 @@ func (p *Pool) chooseHomes(d *demand, workers []*worker) {
 			if _, hasClass := w.classes[n.class]; !hasClass || !p.canBeHome(w.registration.Name, n.pack) {
 				continue
 			}
-			cost := []int{min(len(p.missing(w, d)), 1), oneIf(w.closing), -p.countHomes(w), oneIf(w.registration.Scaled)}
+			lacked, states := 0, 0
+			if n.pack == modelStatePack {
+				lacked, states = oneIf(p.checkModelStates(w.registration.Name, listLoadedStates(d)) != nil), len(w.inventory.states)
+			}
+			cost := []int{lacked, min(len(p.missing(w, d)), 1), -states, oneIf(w.closing), -p.countHomes(w), oneIf(w.registration.Scaled)}
 			if best == nil || slices.Compare(cost, bestCost) < 0 {
 				best, bestCost = w, cost
 			}
 		}
 		if best != nil {
-			p.homes[n.pack] = home{Worker: best.registration.Name, Class: n.class}
+			p.homes[n.pack] = home{Worker: best.registration.Name, Class: n.class, IsScaled: best.registration.Scaled}
 		}
 	}
 }
@@ -119,8 +169,18 @@ func (p *Pool) findStart(pr *comfy.Prompt, workers []*worker) ([]*worker, *cutPl
 	if len(nodes) == 0 {
 		return p.partitionPrompt(pr, workers)
 	}
+	for _, n := range nodes {
+		if name := p.homeOf(n.pack); name != "" && p.homes[n.pack].IsScaled && !p.isLive(name) { // no known worker stands for it
+			return nil, nil, absenceError(fmt.Sprintf(
+				"pod %s holds the state of %s, and does not answer; once that pod is gone, another worker continues without that state", name, n.pack))
+		}
+	}
 	before := maps.Clone(p.homes)
 	p.chooseHomes(d, workers)
+	if err := p.checkModelStates(p.homeOf(modelStatePack), listLoadedStates(d)); err != nil {
+		p.homes = before
+		return nil, nil, err
+	}
 	able, plan, err := p.partitionPrompt(pr, workers)
 	if err != nil {
 		p.homes = before
@@ -157,7 +217,7 @@ func (p *Pool) explainHomeConflict(d *demand, workers []*worker, err error) erro
 // explainAbsentHome extends the reason why a prompt waits, if one of its homes is absent. The lock is held.
 func (p *Pool) explainAbsentHome(pr *comfy.Prompt, absence error) error {
 	for _, n := range p.findStatefulNodes(&demand{Prompt: pr}) {
-		if name := p.homeOf(n.pack); absence != nil && name != "" && !p.workers[name].live {
+		if name := p.homeOf(n.pack); absence != nil && name != "" && !p.isLive(name) {
 			return fmt.Errorf("%w, and %s holds the state of %s; after `distorch comfy remove %s`, another worker continues without that state", absence, name, n.pack, name)
 		}
 	}
@@ -221,22 +281,11 @@ func (p *Pool) loadHomes(ctx context.Context) error {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	maps.Copy(p.homes, homes)
+	for pack, h := range homes {
+		if h.IsScaled {
+			h.awaitedUntil = time.Now().Add(podReturnInGraces * p.cfg.Grace)
+		}
+		p.homes[pack] = h
+	}
 	return nil
-}
-
-// findChatWorker returns the worker that answers the routes of ComfyUI's chat. Until a prompt has chosen the home, that
-// is the worker which it would prefer. live is not empty. The lock is held.
-func (p *Pool) findChatWorker(live []*worker) (*worker, error) {
-	name := p.homeOf(modelStatePack)
-	if name == "" {
-		lacksChat := func(w *worker) int { return oneIf(!p.canBeHome(w.registration.Name, modelStatePack)) }
-		return slices.MinFunc(live, func(a, b *worker) int {
-			return cmp.Or(cmp.Compare(lacksChat(a), lacksChat(b)), cmp.Compare(p.countHomes(b), p.countHomes(a)))
-		}), nil
-	}
-	if w := p.workers[name]; w.live {
-		return w, nil
-	}
-	return nil, &comfy.NoWorkerError{Reason: "worker " + name + " holds the chats, and does not answer; start its ComfyUI"}
 }

@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"net/url"
 	"slices"
 	"strings"
 	"sync"
@@ -29,6 +30,7 @@ func withPackClasses(routes map[string]http.HandlerFunc) comfyworker.Config {
 	} {
 		cfg.Classes[name] = fmt.Appendf(nil, `{"input": {"required": {"value": ["STRING"]}}, "output": [], "output_node": true, "python_module": %q}`, module)
 	}
+	cfg.Classes["OpenModelState"] = json.RawMessage(`{"input": {}, "output": [], "output_node": true, "python_module": "comfy_extras.nodes_model_state"}`)
 	if routes != nil {
 		cfg.Classes[DefaultLoader] = json.RawMessage(ours)
 	}
@@ -156,4 +158,184 @@ func TestHomeThatLacksAModelIsExplained(t *testing.T) {
 	if err := p.Check(needsB); err == nil || !strings.Contains(err.Error(), "Worker a holds that state, but lacks UNETLoader.unet_name") {
 		t.Errorf("the refusal is %v", err)
 	}
+}
+
+func withModelStates(t *testing.T, list string) *comfyworker.Worker {
+	cfg := withPackClasses(nil)
+	cfg.Pages = map[string]string{"/api/chat/files": list, "/chat/files": list}
+	return scripted(t, cfg)
+}
+
+func TestModelStateNeverStartsEmptyBesideItsFile(t *testing.T) {
+	p := started(t, Config{}, withModelStates(t, `[]`), withModelStates(t, `["x"]`), withModelStates(t, `["y", "z"]`))
+	requireChat := func(filename, want string) {
+		t.Helper()
+		to, err := p.chooseRecipients(&comfy.Forwarded{IsChat: true, Query: url.Values{"filename": {filename}}})
+		if err == nil && to[0].registration.Name != want || err != nil && want != "" {
+			t.Errorf("the chat %q goes to %v (%v), want %q", filename, to, err, want)
+		}
+	}
+	requireChat("", "c")
+	requireChat("x", "b")
+	for _, inputs := range []string{`"filename": "x.safetensors"`, `"filename": "new"`, `"filename": "y", "mode": "create state"`} {
+		requireCandidates(t, p, classPrompt(t, "OpenModelState", inputs), "b")
+	}
+	for _, inputs := range []string{`"filename": "y"`, `"filename": ["2", 0]`} {
+		if err := p.Check(classPrompt(t, "OpenModelState", inputs)); err == nil || !strings.Contains(err.Error(), "copy models/model_states/y.safetensors to b") {
+			t.Errorf("%s: %v", inputs, err)
+		}
+	}
+	requireChat("", "b")
+	requireChat("y", "")
+}
+
+func TestPodStaysHomeUntilItIsGone(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		cfg, blobs, count := withPackClasses(nil), blobstore.NewMemory(), classPrompt(t, "SaveCount", "")
+		a, b := scripted(t, cfg), scripted(t, cfg)
+		podA, podB := Registration{Name: "a", URL: a.URL(), Scaled: true}, Registration{Name: "b", URL: b.URL(), Scaled: true}
+		start := func(first Registration) (*Pool, func(...Registration)) {
+			var register func([]Registration)
+			p := started(t, Config{Blobs: blobs, Poll: 10 * time.Second, Workers: func(ctx context.Context, fn func([]Registration)) error {
+				register = fn
+				fn([]Registration{first})
+				<-ctx.Done()
+				return nil
+			}}, a)
+			time.Sleep(time.Second)
+			return p, func(all ...Registration) { register(all); time.Sleep(time.Second) }
+		}
+		requireWait := func(p *Pool) {
+			t.Helper()
+			if got, err := candidateNames(p, count); p.Check(count) != nil || err == nil || !strings.Contains(err.Error(), "pod b holds the state of pack") {
+				t.Errorf("the candidates are %q (%v)", got, err)
+			}
+		}
+		first, _ := start(podB)
+		requireCandidates(t, first, count, "b")
+		time.Sleep(time.Second)
+
+		p, register := start(podA) // after a restart, b is not ready yet
+		withoutB, _ := start(podA)
+		requireWait(p)
+		register(podA, podB)
+		requireCandidates(t, p, count, "b")
+		b.Kill()
+		time.Sleep(time.Second)
+		requireWait(p)
+		register(podA)
+		requireCandidates(t, p, count, "a")
+		time.Sleep(podReturnInGraces * defaultGrace)
+		requireCandidates(t, withoutB, count, "a")
+	})
+}
+
+// countingFarm has two workers that record the values of the node SaveCount. Samplers run once release is closed.
+type countingFarm struct {
+	*Pool
+	splitServer
+	scripted []*comfyworker.Worker
+	release  chan struct{}
+
+	mu    sync.Mutex
+	order string
+}
+
+func startCountingFarm(t *testing.T) *countingFarm {
+	f := &countingFarm{release: make(chan struct{})}
+	for range 2 {
+		cfg := withPackClasses(nil)
+		cfg.CanTransfer = true
+		cfg.Node = func(ctx context.Context, n comfyworker.Node, step int) error {
+			if n.Class == "KSampler" {
+				select {
+				case <-f.release:
+				case <-ctx.Done():
+				}
+			} else if n.Class == "SaveCount" && step == 0 {
+				f.mu.Lock()
+				defer f.mu.Unlock()
+				f.order += string(n.Inputs["value"])
+			}
+			return nil
+		}
+		f.scripted = append(f.scripted, scripted(t, cfg))
+	}
+	f.Pool = started(t, Config{Poll: time.Second}, f.scripted...)
+	f.splitServer = startSplitServer(t, f.Pool, t.TempDir(), &recordMap{all: map[string][]byte{}})
+	return f
+}
+
+// submitInOrder queues each prompt after the farm has come to rest, and returns their ids.
+func (f *countingFarm) submitInOrder(t *testing.T, prompts ...*comfy.Prompt) (ids []string) {
+	t.Helper()
+	for _, pr := range prompts {
+		status, body := f.submit(pr)
+		if status != http.StatusOK {
+			t.Fatalf("%d %s", status, body)
+		}
+		answer, _ := asObject([]byte(body))
+		ids = append(ids, answer.Text("prompt_id"))
+		time.Sleep(time.Second)
+	}
+	return ids
+}
+
+func (f *countingFarm) requireOrder(t *testing.T, want string) {
+	t.Helper()
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.order != want {
+		t.Errorf("the order is %s, want %s", f.order, want)
+	}
+}
+
+// splitCount returns a prompt that samples on worker b, and has a node with state.
+func splitCount(t *testing.T) *comfy.Prompt {
+	return assign(t, strings.Replace(basic, "{", `{"99": {"class_type": "SaveCount", "inputs": {"value": "split"}},`, 1), "6", "a", "3", "b")
+}
+
+func TestSplitPromptUnderBackpressureKeepsItsPlace(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		f := startCountingFarm(t)
+		f.submitInOrder(t, classPrompt(t, "SaveCount", `"value": "first"`),
+			assign(t, seeded(1), "6", "a", "3", "b"), assign(t, seeded(2), "6", "a", "3", "b"), // one holds b, and one waits for it
+			splitCount(t), classPrompt(t, "SaveCount", `"value": "last"`), classPrompt(t, "SaveModelState", `"value": "other pack"`))
+		f.awaitHistory(t, f.Pool, 2)
+		close(f.release)
+		f.awaitHistory(t, f.Pool, 6)
+		f.requireOrder(t, `"first""split""last"`)
+	})
+}
+
+func TestRunningSplitPromptHoldsOnlyItsPack(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		f := startCountingFarm(t)
+		f.submitInOrder(t, classPrompt(t, "SaveCount", `"value": "first"`), splitCount(t),
+			classPrompt(t, "SaveCount", `"value": "last"`), classPrompt(t, "SaveModelState", `"value": "other pack"`))
+		f.awaitHistory(t, f.Pool, 2)
+		if _, err := f.ReserveOn(classPrompt(t, "SaveCount", ""), "a"); !errors.Is(err, comfy.ErrBusy) {
+			t.Fatalf("reserving the home for the same pack: %v", err)
+		}
+		close(f.release)
+		f.awaitHistory(t, f.Pool, 4)
+		f.requireOrder(t, `"first""split""last"`)
+	})
+}
+
+func TestPromptThatCannotStartHoldsItsPack(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		f := startCountingFarm(t)
+		f.submitInOrder(t, classPrompt(t, "SaveCount", `"value": "first"`))
+		f.scripted[1].Kill()
+		time.Sleep(time.Second)
+		ids := f.submitInOrder(t, splitCount(t), classPrompt(t, "SaveCount", `"value": "last"`))
+		f.requireOrder(t, `"first"`)
+		if got := strings.Join(f.server.Blockages(), ""); !strings.Contains(got, "the earlier prompt "+ids[0]+" uses the state of pack too") {
+			t.Errorf("the blockages are %q", got)
+		}
+		f.call(http.MethodPost, "/queue", `{"delete": ["`+ids[0]+`"]}`)
+		time.Sleep(time.Second)
+		f.requireOrder(t, `"first""last"`)
+	})
 }

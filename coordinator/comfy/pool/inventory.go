@@ -31,12 +31,13 @@ type inventory struct {
 	spellings  map[string]bool  // names by which a text finds an embedding
 	foldsCase  bool             // the worker's file names ignore case, and spellings are in lower case
 	sizes      map[string]int64 // in bytes, by folder/name
+	states     []string         // names of the files in models/model_states, without extensions
 	// namesByText has the names of the files in sizes, by each text that chooses them.
 	namesByText map[string][]string
 }
 
-func newInventory(embeddings []string, os string, sizes map[string]int64) inventory {
-	v := inventory{embeddings: embeddings, spellings: map[string]bool{}, sizes: sizes, foldsCase: os == "nt" || os == "win32" || os == "darwin"}
+func newInventory(embeddings, states []string, os string, sizes map[string]int64) inventory {
+	v := inventory{embeddings: embeddings, states: states, spellings: map[string]bool{}, sizes: sizes, foldsCase: os == "nt" || os == "win32" || os == "darwin"}
 	v.namesByText = make(map[string][]string, len(sizes))
 	for key := range sizes {
 		_, name, _ := strings.Cut(key, "/")
@@ -76,14 +77,15 @@ func (v inventory) hasFolder(folder string) bool {
 	return loaderInputs()[folder] != ""
 }
 
-// fetchInventory reads the worker's embeddings, and the sizes of its model files. A file can be replaced without any
-// other sign, so the sizes are also read periodically if there is another worker to compare with.
+// fetchInventory reads the worker's embeddings and model states, and the sizes of its model files. A file can be replaced
+// without any other sign, so the sizes are also read periodically if there is another worker to compare with.
 func (w *worker) fetchInventory(ctx context.Context, hasNewClasses bool) error {
 	embeddings, err := w.api.embeddings(ctx)
 	_, isRefused := errors.AsType[*statusError](err)
 	if err != nil && !isRefused {
 		return err
 	}
+	states, statesErr := w.api.modelStates(ctx)
 	p := w.pool
 	p.mu.Lock()
 	old, began := w.inventory, time.Now()
@@ -92,7 +94,10 @@ func (w *worker) fetchInventory(ctx context.Context, hasNewClasses bool) error {
 	if isRefused { // the worker can still run prompts
 		embeddings = old.embeddings
 	}
-	isSame := slices.Equal(embeddings, old.embeddings)
+	if statesErr != nil { // older versions of ComfyUI lack the route
+		states = old.states
+	}
+	isSame := slices.Equal(embeddings, old.embeddings) && slices.Equal(states, old.states)
 	if isSame && !hasNewClasses && !isDue {
 		return nil
 	}
@@ -100,7 +105,7 @@ func (w *worker) fetchInventory(ctx context.Context, hasNewClasses bool) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	w.nextListing = time.Now().Add(listingPause * time.Since(began))
-	w.inventory, w.sizes = newInventory(embeddings, w.stats.System.OS, sizes), loaderSizes(sizes)
+	w.inventory, w.sizes = newInventory(embeddings, states, w.stats.System.OS, sizes), loaderSizes(sizes)
 	if w.live && (!isSame || !maps.Equal(sizes, old.sizes)) {
 		p.invalidateClasses()
 		p.notify()

@@ -10,17 +10,23 @@ import (
 	"fmt"
 	"maps"
 	"net/http"
+	"net/url"
 	"path"
 	"slices"
 	"strings"
 	"sync"
+	"time"
 
 	"github.com/distorch/distorch/coordinator/comfy"
 )
 
 // Files of equal size may differ too. Before each prompt, its worker's node pack therefore gives the digests of the
 // prompt's model files. The pack caches them, so that costs one request. Other workers are asked only about a file
-// whose digest is unknown or differs.
+// whose digest differs, or that no worker has read.
+
+// hashingInGraces is how long a worker may read a prompt's model files, in multiples of Config.Grace. The default of
+// 30 minutes suffices for 50 GB at 30 MB/s.
+const hashingInGraces = 180
 
 // errModelsDiffer gives a prompt back to the queue, where checkModels holds it.
 var errModelsDiffer = fmt.Errorf("%w: a model file differs among the workers", comfy.ErrWorkerFault)
@@ -95,16 +101,14 @@ func (w *worker) fetchDigests(ctx context.Context, names []string) (isPending bo
 	return false, nil
 }
 
-// awaitDigests repeats fetchDigests until the pack has read the files. The pack delays each pending answer.
-func (w *worker) awaitDigests(ctx context.Context, names []string) error {
-	for isFirst := true; ; isFirst = false {
-		isPending, err := w.fetchDigests(ctx, names)
-		if !isPending {
+// awaitDigests repeats fetchDigests until the pack has read the files. The pack delays each pending answer, after
+// which onPending is called.
+func (w *worker) awaitDigests(ctx context.Context, names []string, onPending func()) error {
+	for {
+		if isPending, err := w.fetchDigests(ctx, names); !isPending {
 			return err
 		}
-		if isFirst {
-			w.log.Info("a prompt waits while a comfyui worker computes the digests of its model files", "files", names)
-		}
+		onPending()
 	}
 }
 
@@ -179,8 +183,9 @@ func (r *run) verifyModels(ctx context.Context, g graph) (graph, error) {
 	return g.uncached(loaders), err // ComfyUI may apply that request only after the next prompt
 }
 
-// compareDigests records the digests of the run's worker, and then those of each other worker that has unknown or
-// other ones. An interrupt ends it.
+// compareDigests records the digests of the run's worker, and then those of each other worker that has different ones.
+// If no worker has read a file yet, all read it at once. A worker that joins later reads it before its own first
+// prompt. An interrupt ends the wait.
 func (r *run) compareDigests(parent context.Context, names []string) error {
 	ctx, cancel := context.WithCancel(parent)
 	var group sync.WaitGroup
@@ -193,31 +198,78 @@ func (r *run) compareDigests(parent context.Context, names []string) error {
 		case <-ctx.Done():
 		}
 	})
-	var peers sync.WaitGroup
-	ask := func(isDue func(o *worker, name string) bool) {
-		r.pool.mu.Lock()
-		defer r.pool.mu.Unlock()
-		for _, o := range r.pool.workers {
-			if o != r.worker && o.canDigest() && slices.ContainsFunc(names, func(name string) bool { return isDue(o, name) }) {
-				peers.Go(func() {
-					if err := o.awaitDigests(ctx, names); err != nil && ctx.Err() == nil { // its own next prompt compares them
-						o.log.Warn("cannot read the digests of model files", "error", err)
-					}
-				})
-			}
-		}
-	}
-	ask(func(o *worker, name string) bool { _, isKnown := o.digests[name]; return !isKnown }) // all workers read their files at once
-	err := r.worker.awaitDigests(ctx, names)
+	awaitPeers := r.askPeers(ctx, names, func(_ *worker, name string) bool {
+		return !slices.ContainsFunc(r.pool.liveWorkersLocked(), func(w *worker) bool { _, isKnown := w.digests[name]; return isKnown })
+	})
+	err := r.awaitOwnDigests(ctx, names)
 	if err != nil {
 		cancel()
 	}
-	peers.Wait()
-	ask(func(o *worker, name string) bool {
+	awaitPeers()
+	r.askPeers(ctx, names, func(o *worker, name string) bool {
 		return err == nil && o.digests[name].differsFrom(r.worker.digests[name])
-	})
-	if peers.Wait(); r.isInterrupted() {
+	})()
+	if r.isInterrupted() {
 		return comfy.ErrInterrupted
+	}
+	return err
+}
+
+// awaitOwnDigests records the digests of the run's worker. Pool.State reports the wait.
+func (r *run) awaitOwnDigests(parent context.Context, names []string) error {
+	setHashing := func(names []string) {
+		r.pool.mu.Lock()
+		defer r.pool.mu.Unlock()
+		r.hashing = names
+	}
+	defer setHashing(nil)
+	timeout := hashingInGraces * r.pool.cfg.Grace
+	ctx, cancel := context.WithTimeout(parent, timeout)
+	defer cancel()
+	err := r.worker.awaitDigests(ctx, names, func() { setHashing(names) })
+	if err == nil || parent.Err() != nil || ctx.Err() == nil {
+		return err
+	}
+	failure := &comfy.PromptError{Type: "worker_failed", Message: fmt.Sprintf(
+		"worker %s has not read %s within %v; check its disk", r.Worker(), strings.Join(names, ", "), timeout)}
+	if err := r.passOn(failure); err != nil {
+		return err
+	}
+	return failure
+}
+
+// askPeers requests the digests from each other worker for which a name is due. isDue is called under the pool's lock.
+// The caller must call await, which waits at most Config.Grace. A slower worker compares before its own next prompt.
+func (r *run) askPeers(ctx context.Context, names []string, isDue func(o *worker, name string) bool) (await func()) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	var peers sync.WaitGroup
+	r.pool.mu.Lock()
+	defer r.pool.mu.Unlock()
+	for _, o := range r.pool.workers {
+		if o != r.worker && o.canDigest() && slices.ContainsFunc(names, func(name string) bool { return isDue(o, name) }) {
+			peers.Go(func() {
+				if err := o.awaitDigests(ctx, names, func() {}); err != nil && !errors.Is(context.Cause(ctx), context.Canceled) {
+					o.log.Warn("cannot read the digests of model files; the worker compares them before its next prompt", "files", names, "error", err)
+				}
+			})
+		}
+	}
+	return func() {
+		defer cancel(nil)
+		timer := time.AfterFunc(r.pool.cfg.Grace, func() { cancel(context.DeadlineExceeded) })
+		defer timer.Stop()
+		peers.Wait()
+	}
+}
+
+// judgeDigestError returns the result of a run for an error of verifyModels. The prompt has not been submitted, so a
+// request that fails on its way uses no attempt.
+func (r *run) judgeDigestError(ctx context.Context, err error) error {
+	if isUndelivered(err) {
+		return r.judgeRefusal(ctx, err)
+	}
+	if _, isBroken := errors.AsType[*url.Error](err); isBroken {
+		return &workerFault{err: err}
 	}
 	return err
 }

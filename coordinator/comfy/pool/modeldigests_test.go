@@ -75,7 +75,7 @@ func TestReplacedModelIsNotMixed(t *testing.T) {
 
 func TestFirstPromptWaitsForAllDigests(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		a, b := newDigestingWorker(t, 1), newDigestingWorker(t, 0)
+		a, b := newDigestingWorker(t, 0), newDigestingWorker(t, 0)
 		p, pr := started(t, Config{Poll: time.Second}, a.Worker, b.Worker), classPrompt(t, "SavePlain", `"value": "a.gguf"`)
 		l, err := p.ReserveOn(pr, "a")
 		if err != nil {
@@ -86,10 +86,49 @@ func TestFirstPromptWaitsForAllDigests(t *testing.T) {
 			t.Errorf("an interrupt during the wait: %v", err)
 		}
 		l.Release()
+		a.version.Store(1)
 		time.AfterFunc(5*time.Second, func() { b.version.Store(2) })
 		if err := runOn(t, p, "a", pr); !errors.Is(err, errModelsDiffer) || len(a.Prompts()) > 0 {
 			t.Errorf("%v, and the worker got %d prompts", err, len(a.Prompts()))
 		}
 		time.Sleep(2 * time.Second) // for the handler of the cancelled request
 	})
+}
+
+func TestSlowWorkerDoesNotHoldTheOthers(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		const grace = 100 * time.Millisecond
+		a, b := newDigestingWorker(t, 1), newDigestingWorker(t, 0)
+		p, pr := started(t, Config{Poll: time.Second, Grace: grace}, a.Worker, b.Worker), classPrompt(t, "SavePlain", `"value": "a.gguf"`)
+		if err := errors.Join(runOn(t, p, "a", pr), runOn(t, p, "a", pr)); err != nil || b.requests.Load() != 1 {
+			t.Fatalf("beside a worker that reads for ever: %v, after %d requests to it", err, b.requests.Load())
+		}
+		problem := make(chan string, 1)
+		time.AfterFunc(hashingInGraces*grace/2, func() { problem <- p.State()[1].Problem })
+		if err := runOn(t, p, "b", pr); !errors.Is(err, comfy.ErrWorkerFault) || !strings.Contains(err.Error(), "has not read a.gguf") || len(b.Prompts()) > 0 {
+			t.Errorf("on that worker: %v, and it got %d prompts", err, len(b.Prompts()))
+		}
+		if got := <-problem; !strings.Contains(got, "computes the SHA-256 of a.gguf") || p.State()[1].Problem != "" {
+			t.Errorf("the problem was %q, and is %q", got, p.State()[1].Problem)
+		}
+		b.version.Store(2)
+		pr.ID = "later"
+		if err := runOn(t, p, "b", pr); !errors.Is(err, errModelsDiffer) {
+			t.Errorf("with its different file: %v", err)
+		}
+		time.Sleep(2 * time.Second) // for the handler of the cancelled request
+	})
+}
+
+func TestUndeliveredDigestRequestUsesNoAttempt(t *testing.T) {
+	for name, answer := range map[string]http.HandlerFunc{
+		"a proxy's refusal":   func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusBadGateway) },
+		"a broken connection": func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) },
+	} {
+		cfg := withPackClasses(map[string]http.HandlerFunc{"POST /api/distorch/model-digests": answer})
+		p := started(t, Config{}, scripted(t, cfg), scripted(t, cfg))
+		if err := runOn(t, p, "a", classPrompt(t, "SavePlain", `"value": "a.gguf"`)); !errors.Is(err, comfy.ErrWorkerFault) {
+			t.Errorf("after %s: %v", name, err)
+		}
+	}
 }

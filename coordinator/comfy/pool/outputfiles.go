@@ -84,9 +84,12 @@ func (r *run) storeFileObject(ctx context.Context, o *object, n outputNode, must
 	theirs := file{Name: o.Text("filename"), Subfolder: o.Text("subfolder"), Type: cmp.Or(o.Text("type"), kindOutput)}
 	store := r.fetchIfResult
 	if mustExist {
-		store = r.fetchAndNote
+		store = r.fetchOutput
 	}
 	ours, err := store(ctx, theirs, n)
+	if err == nil && ours == (file{}) && n.isMessage {
+		err = r.checkUnstoredName(ctx, theirs)
+	}
 	if err != nil || ours == (file{}) {
 		return o.JSON(), err
 	}
@@ -150,6 +153,18 @@ func (r *run) fetchAndNote(ctx context.Context, theirs file, n outputNode) (file
 	return ours, nil
 }
 
+// fetchOutput is fetchAndNote, but does not store a file again that a message has named and that is unchanged.
+func (r *run) fetchOutput(ctx context.Context, theirs file, n outputNode) (file, error) {
+	if earlier, ok := r.announced[theirs]; ok && !n.isCached {
+		if exists, etag, err := r.findFile(ctx, theirs); err == nil && exists && etag == earlier.etag {
+			r.noteOutput(theirs, earlier.ours, n)
+			r.collected = append(r.collected, earlier.ours)
+			return earlier.ours, nil
+		}
+	}
+	return r.fetchAndNote(ctx, theirs, n)
+}
+
 // fetchIfResult is fetch for a name that may be a mere text. It returns the zero value unless that names a result.
 func (r *run) fetchIfResult(ctx context.Context, theirs file, n outputNode) (file, error) {
 	if _, err := filestore.ResultName(theirs); err != nil || theirs.Type == kindInput {
@@ -168,6 +183,9 @@ func (r *run) fetchIfResult(ctx context.Context, theirs file, n outputNode) (fil
 	if ours, ok := r.fetched[withSlashes(filestore.PathOf(theirs))]; ok && (seen.etag == "" || seen.etag == etag) {
 		r.collected = append(r.collected, ours)
 		return ours, nil
+	}
+	if n.isMessage {
+		return r.fetchAnnounced(ctx, theirs, etag, n)
 	}
 	if mayRunAgain := n.isCached && r.rerun == nil; !mayRunAgain && !r.mayHaveWritten(theirs, etag, n.isText) {
 		return file{}, nil
@@ -202,13 +220,18 @@ func (r *run) findFile(ctx context.Context, f file) (exists bool, etag string, e
 // one of the farm's, and a token must not get other clients' results. Such a file must therefore be new. So must
 // the file of a displayed text, which may equal an old file's name by chance.
 func (r *run) mayHaveWritten(theirs file, etag string, isText bool) bool {
-	_, isClients := findString(r.prompt.Graph, func(text string) bool { return strings.Contains(text, theirs.Name) })
-	mayBeOld := !isClients && !isText
+	mayBeOld := !r.isClientsName(theirs) && !isText
 	modified, isKnown := parseModified(etag)
 	if !isKnown || r.began.IsZero() {
 		return mayBeOld
 	}
 	return mayBeOld && r.prompt.Owner == "" || !modified.Before(r.began.Add(-clockTick))
+}
+
+// isClientsName reports whether the client's prompt contains a file's name.
+func (r *run) isClientsName(f file) bool {
+	_, isFound := findString(r.prompt.Graph, func(text string) bool { return strings.Contains(text, f.Name) })
+	return isFound
 }
 
 // parseModified returns the modification time in an ETag of ComfyUI, which is "NANOSECONDS-SIZE" in hexadecimal.

@@ -174,7 +174,7 @@ func New(cfg Config) (*Pool, error) {
 	p := &Pool{
 		cfg: cfg, log: cfg.Log, http: newClient(cfg.Transport),
 		workers: map[string]*worker{}, changed: make(chan struct{}), stale: make(chan struct{}), origins: map[file]origin{},
-		absent: newAbsentState(), homes: map[string]home{},
+		absent: newAbsentState(), homes: map[string]home{}, cuts: cutState{stateful: map[string]int{}},
 	}
 	var err error
 	p.store, err = filestore.New(context.Background(), filestore.Config{
@@ -232,6 +232,7 @@ func (p *Pool) syncWorkers(ctx context.Context, g *errgroup.Group, all []Registr
 		if want[name].withoutClosing() != w.registration {
 			w.stop()
 			delete(p.workers, name)
+			p.stopAwaitingHome(name)
 			p.invalidateClasses()
 			p.notify()
 		}
@@ -397,6 +398,9 @@ func (p *Pool) State() (out []WorkerState) {
 		if w.live {
 			problem = p.packProblem(w)
 			replaces = replaces && problem == ""
+			if w.lease != nil && w.lease.hashing != nil {
+				problem = "its prompt waits while it computes the SHA-256 of " + strings.Join(w.lease.hashing, ", ") + "; check its disk if this lasts"
+			}
 			if w.stuck != "" {
 				problem = "it still runs a cancelled prompt, and gets no other until that ends; restart its ComfyUI if this lasts"
 			}

@@ -182,6 +182,9 @@ type lease struct {
 
 	// avoidsCollisions is true while the run has tagged all its file names, or waits to start. The pool's lock guards it.
 	avoidsCollisions bool
+
+	// hashing has the model files whose digests the run waits for, or is nil. The pool's lock guards it.
+	hashing []string
 }
 
 // Worker implements comfy.Lease.

@@ -47,6 +47,7 @@ type outputNode struct {
 	id        string // in the submitted graph
 	isCached  bool
 	isText    bool // the present value is below the key "text", which clients display
+	isMessage bool // the present value is in a message of a node pack, and not in the output
 	signature string
 	beside    file // the stored result that the present file accompanies, or zero
 }
@@ -108,6 +109,12 @@ func (r *run) fetch(ctx context.Context, theirs file, n outputNode) (file, error
 		return file{}, r.resultError(ctx, theirs, n, err)
 	}
 	r.undelivered[ours] = true
+	r.noteOutput(theirs, ours, n)
+	return ours, nil
+}
+
+// noteOutput records the result that a worker's file has become, for later prompts.
+func (r *run) noteOutput(theirs, ours file, n outputNode) {
 	p, w := r.pool, r.worker
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -118,16 +125,15 @@ func (r *run) fetch(ctx context.Context, theirs file, n outputNode) (file, error
 		clear(p.origins)
 	}
 	w.outputs[theirs], p.origins[ours] = storedOutput{ours, n.signature}, origin{w.registration.Name, theirs}
-	return ours, nil
 }
 
-// findStored returns the result that an earlier run of a cached node has stored, if it is intact and has this
-// prompt's owner.
+// findStored returns the result that an earlier run has stored for a cached node or for a message's file, if it is
+// intact and has this prompt's owner.
 func (r *run) findStored(ctx context.Context, theirs file, n outputNode) (file, bool) {
 	r.pool.mu.Lock()
 	stored := r.worker.outputs[theirs]
 	r.pool.mu.Unlock()
-	if n.signature == "" || stored.signature != n.signature {
+	if stored.ours == (file{}) || !n.isMessage && (n.signature == "" || stored.signature != n.signature) {
 		return file{}, false
 	}
 	r.holds = append(r.holds, r.pool.store.Hold(stored.ours))

@@ -47,10 +47,11 @@ type run struct {
 	knowsCached bool            // "execution_cached" of the present prompt has arrived
 	hasOutput   map[string]bool // nodes that were delivered by this prompt or by one that it continues
 
-	cached    map[string]bool // nodes that the worker did not run again
-	delivered map[string]bool // nodes whose outputs went to the sink
-	fetched   map[string]file // the stored results, by their paths on the worker
-	began     time.Time       // of the prompt, by the worker's clock; zero if unknown
+	cached    map[string]bool        // nodes that the worker did not run again
+	delivered map[string]bool        // nodes whose outputs went to the sink
+	fetched   map[string]file        // the stored results, by their paths on the worker
+	announced map[file]announcedFile // the results that messages of node packs have named, by the worker's names
+	began     time.Time              // of the prompt, by the worker's clock; zero if unknown
 	started   bool
 	reached   position
 	isRetry   bool // the client has already received the start of an earlier attempt
@@ -86,7 +87,7 @@ func newRun(l *lease, sink comfy.Sink) *run {
 	return &run{
 		lease: l, api: l.worker.api, sink: sink, journal: journal,
 		cached: map[string]bool{}, delivered: map[string]bool{}, hasOutput: map[string]bool{}, fetched: map[string]file{},
-		undelivered: map[file]bool{},
+		undelivered: map[file]bool{}, announced: map[file]announcedFile{},
 	}
 }
 
@@ -132,7 +133,7 @@ func (r *run) attempt(ctx context.Context, mode replaceMode) error {
 	r.setClient(r.worker.client)
 	g, r.alias = r.pool.replaceLoaders(r.worker, g, mode)
 	if g, err = r.verifyModels(ctx, g); err != nil {
-		return err
+		return r.judgeDigestError(ctx, err)
 	}
 	if err := r.submit(ctx, g.uncached(r.rerun)); err != nil {
 		return err
