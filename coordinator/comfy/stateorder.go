@@ -33,9 +33,9 @@ func (d *dispatcher) checkStateOrder(e *entry, worker string) error {
 	}
 	first := e
 	for _, other := range d.queue.unsorted() {
-		isRival := other.plan.Demand == e.plan.Demand || shared[other.plan.Demand] != ""
+		isRelated := other.plan.Demand == e.plan.Demand || shared[other.plan.Demand] != ""
 		isActive := !d.queue.held[other.batch] && d.queue.unreadable[other] == nil
-		if isRival && isActive && cmp.Or(cmp.Compare(other.order, first.order), cmp.Compare(other.seq, first.seq)) < 0 {
+		if isRelated && isActive && cmp.Or(cmp.Compare(other.order, first.order), cmp.Compare(other.seq, first.seq)) < 0 {
 			first = other
 		}
 	}

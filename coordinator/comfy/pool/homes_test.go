@@ -14,6 +14,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/distorch/distorch/coordinator/comfy"
@@ -276,7 +277,7 @@ func (f *countingFarm) submitInOrder(t *testing.T, prompts ...*comfy.Prompt) (id
 		}
 		answer, _ := asObject([]byte(body))
 		ids = append(ids, answer.Text("prompt_id"))
-		time.Sleep(time.Second)
+		synctest.Wait()
 	}
 	return ids
 }
