@@ -12,7 +12,7 @@ from ..errors import ClusterError
 from ..host import speed
 
 COMFYUI, EXACT, FASTEST = "comfyui", "exact", "fastest"
-FIELDS = ("precision", "kernels")  # of a spec; coordinators of earlier releases refuse them
+FIELDS = ("precision", "kernels")  # of a spec
 PRODUCT_ROLES = ("int8", "fp8", "mxfp8", "nvfp4")
 SLOW_NOTE = "precision exact "  # begins the coordinator's note that ComfyUI's kernels would be much faster
 

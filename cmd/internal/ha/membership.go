@@ -270,11 +270,17 @@ func (m *Membership) Register(ctx context.Context, st *store.Store, r *pb.Coordi
 	}
 	r.JoinedUnix = time.Now().Unix()
 	if old, err := store.Get(ctx, st, store.CoordinatorKey(r.Id)); err == nil {
-		r.JoinedUnix = old.Value.GetJoinedUnix()
-		r.ProtoReflect().SetUnknown(old.Value.ProtoReflect().GetUnknown()) // Another release reads these during an upgrade.
+		inheritFields(r, old.Value)
 	}
 	_, err := store.Put(ctx, st, store.CoordinatorKey(r.Id), r)
 	return err
+}
+
+// inheritFields copies the fields of a coordinator's previous record that outlast a restart. Those include the
+// unknown fields, which the coordinators of another release read during a rolling upgrade.
+func inheritFields(r, previous *pb.CoordinatorRecord) {
+	r.JoinedUnix = previous.GetJoinedUnix()
+	r.ProtoReflect().SetUnknown(previous.ProtoReflect().GetUnknown())
 }
 
 func sameAddresses(a, b *pb.CoordinatorRecord) bool {
