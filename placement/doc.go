@@ -224,12 +224,14 @@
 //
 //   - k: the number of chunks in which it finishes a block
 //
-//     rows:  own = s*c              in = (1-s)*KeyValue                    out = (n-1)*s*KeyValue
-//     heads: own = h*a + s*(c-a)    in = (1-s)*h*(Query+KeyValue) + s*(1-h)*Query
-//     out = s*(1-h)*(Query+KeyValue) + (1-s)*h*Query
-//     open = 0.8*s*(c-a)/k + own attention/4           (s*a or h*a)
-//     back = s*(c-a) + h*a/4 + max(s*(1-h), (1-s)*h)*Query/r + wait        (0 for rows)
-//     time = max(own, m, open + in/r + wait, open + out/r + wait, back)
+// A member's times are:
+//
+//	rows:  own = s*c              in = (1-s)*KeyValue                    out = (n-1)*s*KeyValue
+//	heads: own = h*a + s*(c-a)    in = (1-s)*h*(Query+KeyValue) + s*(1-h)*Query
+//	out = s*(1-h)*(Query+KeyValue) + (1-s)*h*Query
+//	open = 0.8*s*(c-a)/k + own attention/4           (s*a or h*a)
+//	back = s*(c-a) + h*a/4 + max(s*(1-h), (1-s)*h)*Query/r + wait        (0 for rows)
+//	time = max(own, m, open + in/r + wait, open + out/r + wait, back)
 //
 // open is the compute time that cannot overlap with the exchange. Agents send K and V in four groups of heads.
 // They also finish a block in k chunks of rows, and each chunk sends the next block's K and V at once. k is 4 on

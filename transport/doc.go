@@ -15,8 +15,7 @@
 //   - Rails (rail.go): several parallel connections, so that every core can encrypt and decrypt.
 //   - Rails whose payloads travel by RDMA through bounce buffers (fabric.go), in builds with the tag ucx.
 //   - gRPC (grpcstream.go): raw messages of the service distorch.v1.Bulk on a dedicated connection. It works
-//     through proxies and with older builds. A write is copied only on the receiver, and a read once on each
-//     side.
+//     through proxies. A write is copied only on the receiver, and a read once on each side.
 //
 // On Linux, the caller's goroutine sends a write of up to 64 KiB itself if a rail is idle (eager.go). Such a
 // payload is always encrypted, and travels with its header.
@@ -25,8 +24,7 @@
 // pool (Host.Dial).
 //
 // The stage runtime, the agent, the coordinator's endpoint and the commands import it. It must not import
-// identity, gossip, stores, engines or the generated protobuf package: TLS and the peer's identity are passed
-// in as functions.
+// identity, gossip, stores or engines: TLS and the peer's identity are passed in as functions.
 //
 // # Ordering and ownership
 //
