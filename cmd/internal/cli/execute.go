@@ -115,9 +115,9 @@ func Run(ctx context.Context, env *cmdutil.Env, args []string) int {
 	}
 	if shown, ok := errors.AsType[interface {
 		error
-		Picture() string
+		Excerpt() string
 	}](err); ok {
-		for line := range strings.SplitSeq(shown.Picture(), "\n") {
+		for line := range strings.SplitSeq(shown.Excerpt(), "\n") {
 			fmt.Fprintf(env.Stderr, "  %s\n", line)
 		}
 	}
