@@ -10,7 +10,6 @@ import functools
 from typing import Any
 
 import folder_paths
-
 import nodes as comfy_nodes
 
 from ..setup.route_table import add_route

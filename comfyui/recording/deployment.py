@@ -19,8 +19,8 @@ import torch
 from .. import remote, sharing
 from ..client import Call
 from ..cluster import Target
-from ..endpoint import uploads
 from ..endpoint import state as endpoint_state
+from ..endpoint import uploads
 from ..errors import Cancelled, ClusterError
 from ..forwards import state as forwards_state
 from ..host import interrupt

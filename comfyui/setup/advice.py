@@ -16,6 +16,7 @@ FIXES = {
     "node": f"Check that it is on, awake and connected. Then open {THERE}.",
     "pause": f"To use it now, open {THERE}.",
     "port": f"A firewall probably blocks it. Open {THERE}, which shows the fix.",
+    "protocol": "Update distorch to the same version on all PCs.",
 }
 
 

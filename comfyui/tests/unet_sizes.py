@@ -2,7 +2,7 @@
 # SPDX-License-Identifier: GPL-3.0-or-later
 """Prints placement/planner/unetsizes.go: the sizes and work of the blocks of SDXL and SD 1.5.
 
-    PYTHON comfyui/tests/unet_sizes.py COMFYUI_DIR | sed -n '/^.. Copyright/,$p' | gofmt > placement/planner/unetsizes.go
+    PYTHON comfyui/tests/unet_sizes.py COMFYUI_DIR | sed -n '/^.. Copyright/,$p' | gofmt >placement/planner/unetsizes.go
 
 It builds ComfyUI's own U-Net on PyTorch's meta device, and traces one forward of one condition.
 """
