@@ -22,7 +22,7 @@ import re
 import sys
 import threading
 import types
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Any, Protocol, cast
 
 from ...host import provenance
@@ -195,8 +195,8 @@ class NativeCalls:
         code = frame.f_code
         variables = dict(frame.f_locals) if frame.f_locals is not frame.f_globals else {}
         values = [*variables.values(), *code.co_consts, *map(frame.f_globals.get, code.co_names)]
-        names = [*code.co_names, *(each for each in code.co_consts if type(each) is str)]
-        values += [dict.get(members, name) for members in map(_read_members, values) for name in names]
+        names = dict.fromkeys([*code.co_names, *(each for each in code.co_consts if type(each) is str)])
+        values += [member for members in map(_read_members, values) for member in _select(members, names)]
         receiver, joined = self._thread.joined
         return list(filter(None, map(_decode, [*values, joined] if receiver == id(frame) else values)))
 
@@ -280,6 +280,13 @@ def _read_members(value: Any) -> dict[Any, Any]:
         members = object.__getattribute__(value, "__dict__")
         return members if type(members) is dict else {}
     return {}
+
+
+def _select(members: dict[Any, Any], names: Collection[str]) -> list[Any]:
+    """Returns the members that have one of some names. It iterates over the smaller of the two collections."""
+    if dict.__len__(members) < len(names):
+        return [value for name, value in list(dict.items(members)) if type(name) is str and name in names]
+    return [dict.get(members, name) for name in names]
 
 
 def _is_path_argument(kind: Callee, name: str, text: str) -> bool:
