@@ -25,8 +25,8 @@ MAX_STORED_BYTES = 1 << 20
 class Store:
     """Any thread may use it.
 
-    A pair identifies the sources of two ComfyUIs, and a key is a Plan.version_key or lists proven lines. For the smoke
-    test, they identify ComfyUI's executor with its adapter, and a step.
+    A pair identifies the sources of two ComfyUIs, and a key is a Plan.version_key or lists proven or refused lines.
+    For the smoke test, they identify ComfyUI's executor with its adapter, and a step.
     """
 
     def __init__(self) -> None:

@@ -28,6 +28,8 @@ log = logging.getLogger("distorch")
 NUMBER = re.compile(r"[0-9A-Za-z.+-]{1,32}")
 WITHOUT_RESULTS = (Purpose.READINESS, Purpose.CHECK, Purpose.PRELOAD, Purpose.VERSION)  # No prompt uses theirs.
 LINES_SUFFIX = " lines"  # Of a pair whose keys list proven lines.
+REFUSALS_SUFFIX = " refusals"  # Of a pair whose keys each have a workflow, some unproven lines and their function.
+PROOF_FORMAT = 2  # It is part of each pair, so a stored proof that has followed other rules is repeated.
 MAX_NAME_CHARACTERS = 100
 
 Differing = Mapping[str, list[Executed]]  # By node: the executed functions that are not as in this ComfyUI.
@@ -61,12 +63,12 @@ class GuestVersions:
         has_same_numbers = self._load(own, other).has_proven_key(job.plan.version_key, job.has_equal_gpu)
         suspects = [] if has_same_numbers else _list_numbered(job, differing)
         proven = self._list_lines(own, other, job.has_equal_gpu)
-        suspects += (each for listed in differing.values() for each in listed if not _name_lines([each]) <= proven)
-        if not suspects:
-            return None
-        name, file = (text[:MAX_NAME_CHARACTERS] for text in (suspects[-1].name, suspects[-1].file))
-        version = _read_number(other)
-        return _refuse(f"{name} in {file} differs in its ComfyUI ({version}), and no test covers this use. Update both")
+        for node, listed in differing.items():
+            unproven = [each for each in listed if not _name_lines([each]) <= proven]
+            suspects += unproven
+            if unproven and not job.has_equal_gpu and node in job.own_plan.loaders:
+                self._keep_refusal(job, unproven[-1], own, other)
+        return _refuse(_explain_unproven(_name_function(suspects[-1]), other)) if suspects else None
 
     def revoke(self, job: Job, own: Sources, other: Sources) -> None:
         """Makes a guest repeat a job's workflow again. The proven lines stay."""
@@ -86,6 +88,9 @@ class GuestVersions:
             summary = "a model file was replaced during the test of its ComfyUI"
         else:
             self._keep_proof(job, differing, own, other)
+            refused = {} if job.has_equal_gpu else self._list_refused(own, other)
+            if function := refused.get(omit_numbers(job.plan.version_key)):
+                return _refuse(_explain_unproven(function, other))
             self._report(job.gpu, own, other)
             how = "exactly" if job.has_equal_gpu else "within rounding"
             log.info("distorch: %s's ComfyUI (%s) has repeated this workflow %s", job.gpu, _read_number(other), how)
@@ -99,7 +104,26 @@ class GuestVersions:
         if added := lines - self._list_lines(own, other, job.has_equal_gpu):
             self._store.add(pair + LINES_SUFFIX, " ".join(sorted(added)))
         key = job.plan.version_key
-        self._store.add(pair, key if _list_numbered(job, differing) else omit_numbers(key))
+        key = key if _list_numbered(job, differing) else omit_numbers(key)
+        if key not in self._store.list_keys(pair):
+            self._store.add(pair, key)
+
+    def _keep_refusal(self, job: Job, function: Executed, own: Sources, other: Sources) -> None:
+        """A shortened repeat cannot reach a sampler's last lines, so each later job would be refused at its end."""
+        lines = ",".join(sorted(_name_lines([function]) - self._list_lines(own, other, has_equal_gpu=False)))
+        refusal = f"{omit_numbers(job.plan.version_key)}\n{lines}\n{_name_function(function)}"
+        self._store.add(_name_pair(own, other, is_exact=False) + REFUSALS_SUFFIX, refusal)
+
+    def _list_refused(self, own: Sources, other: Sources) -> dict[str, str]:
+        """Returns the function of each refusal whose lines are still unproven, by its key without the numbers."""
+        proven = self._list_lines(own, other, has_equal_gpu=False)
+        refused = {}
+        for refusal in sorted(self._store.list_keys(_name_pair(own, other, is_exact=False) + REFUSALS_SUFFIX)):
+            key, _, rest = refusal.partition("\n")
+            lines, _, function = rest.partition("\n")
+            if not proven.issuperset(lines.split(",")):
+                refused[key] = function
+        return refused
 
     def _list_lines(self, own: Sources, other: Sources, has_equal_gpu: bool) -> set[str]:
         pairs = {_name_pair(own, other, each) + LINES_SUFFIX for each in (True, has_equal_gpu)}
@@ -107,6 +131,8 @@ class GuestVersions:
 
     def _load(self, own: Sources, other: Sources) -> GuestVersion:
         exact, rounded = (self._store.list_keys(_name_pair(own, other, each)) for each in (True, False))
+        refused = self._list_refused(own, other)
+        rounded = frozenset(key for key in rounded if omit_numbers(key) not in refused)
         return GuestVersion(_read_number(other), exact, rounded)
 
     def _report(self, gpu: str, own: Sources, other: Sources) -> GuestVersion | None:
@@ -144,12 +170,20 @@ def _name_lines(executed: Iterable[Executed]) -> set[str]:
     return {f"{file}:{line}" for file, lines in by_file for line in lines}
 
 
+def _name_function(function: Executed) -> str:
+    return f"{function.name[:MAX_NAME_CHARACTERS]} in {function.file[:MAX_NAME_CHARACTERS]}"
+
+
+def _explain_unproven(function: str, other: Sources) -> str:
+    return f"{function} differs in its ComfyUI ({_read_number(other)}), and no test covers this use. Update both"
+
+
 def _refuse(summary: str) -> JobFailure:
     return {"stage": failures.PREPARE, "summary": summary, "error": "", "traceback": "", "is_private": True}
 
 
 def _name_pair(own: Sources, other: Sources, is_exact: bool) -> str:
-    return graph.digest([own["comfyui"], other["comfyui"]]) + ("" if is_exact else " within rounding")
+    return graph.digest([own["comfyui"], other["comfyui"], PROOF_FORMAT]) + ("" if is_exact else " within rounding")
 
 
 def _read_number(other: Sources) -> str:
