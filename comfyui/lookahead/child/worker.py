@@ -127,7 +127,10 @@ class Worker:
         tracer.install()
         is_supplied = self._gate.is_supplied if self._gate else None
         watch = NodeWatch(list(setup["packs"].values()), [setup["scratch"], setup["kernel_cache"]], is_supplied)
-        variables = VariableWatch(setup["packs"].values(), self._gate is not None, file_stamps.find_changed)
+        environment = None if self._gate else setup["environment"]
+        variables = VariableWatch(
+            setup["packs"].values(), self._gate is not None, file_stamps.find_changed, environment
+        )
         self._recorder = OutputRecorder(tracer, watch, variables, direct, self.report, defer, self._exchange_rows)
         self._active_recorder: OutputRecorder | None = None  # It is set if the job's nodes are observed.
         forwards_state.forward_cache.handler = naming = Naming(self._recorder.forwards.note_forward)

@@ -125,6 +125,7 @@ def describe_comfyui(
         "certificate": certificate,
         "package": __name__.rsplit(".", 2)[0],
         "scratch": "",  # process.Child creates it.
+        "environment": {},
         "kernel_cache": str(marker.find_kernels_folder() / gpu_uuid[:GPU_FOLDER_CHARACTERS]) if gpu_uuid else "",
         "is_direct": bool(gpu_uuid),
         "gpu_uuid": gpu_uuid,

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import logging
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -121,6 +122,8 @@ class Hooks:
                     running = self._turn.running if self._turn else None
                     missing_files.check(instance, inputs, running, self._explain_file)
                     self._refuse_omission(type(instance), inputs)
+                    with logging_errors():
+                        self._tracer.variables.note_run(instance, itertools.chain.from_iterable(inputs.values()))
                 if is_nested:
                     return get_output_data(local.NO_PROMPT, unique_id, instance, inputs, **own)
                 is_announced = True

@@ -22,6 +22,7 @@ from ..core.actions import Placement
 from ..core.queued import Inputs, Outputs
 from ..driver.dispatcher import Dispatcher
 from ..driver.job_data.preparation import JobData
+from ..driver.planning import files
 from ..outputs import absent, description, file_stamps, lineage, pack_files, replaced_code, results, tracer
 from ..variables import labels, model_caches, usage
 from . import local
@@ -240,8 +241,14 @@ class OutputAdoption(JobReader):
         """A change is no Difference, because the child keeps its models. It may only have filled a cache."""
         own = self._tracer.variables
         is_guest = self._job.is_guest
+        if self._plan.missing_files:  # ComfyUI cannot run this prompt, so neither its RAM nor its models matter.
+            read = {label: digest for label, digest in used["read"].items() if label != model_caches.LABEL}
+            used = {**used, "read": read, "models": {}}
         if label := used["changed"] or own.find_unassignable(used, instance, is_guest):
             raise Miss(f"{self._name(node)} changes the variable {labels.show(label)}")
+        if label := own.find_old_model(used, instance, self._list_supplied if is_guest else None):
+            cause = f"a file has changed since ComfyUI has loaded its model in {labels.show(label)}"
+            raise Miss(f"{self._name(node)} stays in ComfyUI, because {cause}. Restart ComfyUI to load that file")
         if label := own.find_difference(used, instance, is_guest):
             if label == model_caches.LABEL:
                 raise Miss(f"{self._name(node)} has used a cache for which ComfyUI lacks the RAM")
@@ -249,6 +256,10 @@ class OutputAdoption(JobReader):
                 raise Miss(f"{self._name(node)} has yet to fill its cache {labels.show(label)} in ComfyUI")
             cause = f"{labels.show(label)}, which had another value for {self._name(node)} on {self._job.gpu}"
             raise Difference(cause, has_other_data=True, is_stale=usage.needs_restart(label))
+
+    def _list_supplied(self) -> list[str]:
+        """Returns the paths of the files that the prompt names."""
+        return [path for value in self._job.item.prompt.values() for path in files.stamp(value)]
 
     def _compare_result(self, node: str, result: results.Result) -> None:
         # A guest's files count by their identities in the key. It must not make this PC read a path of its choice.

@@ -36,6 +36,7 @@ class Setup(TypedDict):
     certificate: str
     package: str  # The module name of the folder lookahead.
     scratch: str
+    environment: dict[str, str]  # ComfyUI's variables at the start of a child in its PC. A guest has none.
     kernel_cache: str  # It is set for a direct child in ComfyUI's PC, in which Triton and Inductor may start compilers.
     is_direct: bool
     gpu_uuid: str  # A direct child opens this GPU. It is empty for a guest on a PC without a GPU.

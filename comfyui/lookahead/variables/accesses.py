@@ -21,7 +21,7 @@ from typing import Any
 
 import torch
 
-from . import bytecode, content, labels, model_caches
+from . import bytecode, content, environment, labels, model_caches
 
 MAX_VISITS = 8  # Of code whose variables depend on its arguments, as those of an inherited method do.
 TORCH_FOLDER = os.path.join(os.path.dirname(torch.__file__), "")
@@ -95,6 +95,7 @@ class Accesses:
         self.variables: dict[str, Variable] = {}  # By label.
         self.seed = ""  # That of PyTorch's generator, if the node has read it before setting it.
         self.cache_bytes = 0  # The largest result of model_caches.read_request.
+        self.environment: set[str] = set()  # The names of the environment variables that a pack's code has read.
         self.has_drawn = False  # A pack's line may have drawn from that generator before the node has seeded it.
         self.obstacle = ""  # Completes a sentence about the node.
         self._program = program
@@ -127,6 +128,10 @@ class Accesses:
         code = frame.f_code
         if code.co_name == "initial_seed" and code.co_filename.startswith(TORCH_FOLDER) and not self._has_seeded():
             self.seed = self.seed or str(torch.default_generator.initial_seed())
+        if code is environment.LOOKUP:
+            if key := environment.read_name(frame, self._program.modules.is_pack_file):
+                self._note(frame, lambda _: self.environment.add(key))
+            return True
         if any(name.startswith(COMPILED_MARK) for name in code.co_names):
             return self._note(frame, self._visit_compiled)
         if self.needs_lines(code):  # Python reports the line of a lambda only in its first call.

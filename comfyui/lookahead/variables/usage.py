@@ -5,15 +5,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
+from collections.abc import Callable, Iterable
 from typing import Any, TypedDict
 
 import numpy as np
 import torch
 
 from ...host import values
-from . import content, labels, model_caches
+from . import content, environment, labels, loaded_models, model_caches
 from .assignments import Assignments
+from .model_ages import ModelAges
 
 SEED = "torch:initial_seed()"  # The label of the seed of PyTorch's global generator.
 OUTDATED = "outdated"  # The digest of a variable with a model whose file has changed. No value has it.
@@ -34,10 +37,12 @@ class Usage(TypedDict):
     assigned: dict[str, Assignment]  # The node has overwritten these before it has read them.
     changed: str  # The label of any other variable that it has changed. ComfyUI must then run the node.
     altered: list[str]  # Earlier nodes have changed these, so they differ from a module that is not imported yet.
+    # The files of the models in each variable, and whether an input names each one. A guest omits their folders.
+    models: dict[str, dict[str, bool]]
 
 
 def make_empty() -> Usage:
-    return {"read": {}, "caches": {}, "filled": [], "assigned": {}, "changed": "", "altered": []}
+    return {"read": {}, "caches": {}, "filled": [], "assigned": {}, "changed": "", "altered": [], "models": {}}
 
 
 def needs_restart(label: str) -> bool:
@@ -78,6 +83,7 @@ class OwnVariables:
 
     def __init__(self) -> None:
         self.assignments = Assignments()
+        self._ages = ModelAges()
         self._known_modules: labels.Modules | None = None
 
     @property
@@ -86,6 +92,35 @@ class OwnVariables:
         if self._known_modules is None:
             self._known_modules = labels.Modules(labels.list_installed_packs())
         return self._known_modules
+
+    def note_run(self, instance: Any, inputs: Iterable[Any]) -> None:
+        """Call it before ComfyUI itself runs a node, which may load a model into a variable."""
+        if (pack := self._modules.find_class_pack(type(instance))) is not None:
+            for label in self._ages.list_holders(pack):
+                with contextlib.suppress(content.Incomparable):
+                    self._ages.date_variable(label, self._list_objects(label, None))
+            self._ages.note_run(pack, instance, inputs)
+
+    def find_old_model(self, usage: Usage, instance: Any, list_supplied: Callable[[], Iterable[str]] | None) -> str:
+        """Returns the label of a variable that may hold a model from before a change of its file, or "".
+
+        list_supplied is set for a guest, which must not choose a path. It returns the paths of the job's files.
+        """
+        for label, files in usage["models"].items():
+            try:
+                objects = self._list_objects(label, instance)
+            except content.Incomparable:
+                return label
+            if label.startswith(f"{labels.NODE}:"):
+                since = self._ages.date_instance(type(instance) if label.startswith(labels.NODE_CLASS) else instance)
+            else:
+                since = self._ages.date_variable(label, objects)
+            if not objects:
+                continue
+            own = files if list_supplied is None else _find_own_files(files, list_supplied())
+            if any(self._ages.has_changed(path, is_named, since) for path, is_named in own.items()):
+                return label
+        return ""
 
     def find_difference(self, usage: Usage, instance: Any, is_guest: bool) -> str:
         """Returns the label of a variable that is not as it was for the child's node, or "".
@@ -122,6 +157,12 @@ class OwnVariables:
                 continue
             self.assignments.assign(owner, _name_variable(label), value, gpu)
 
+    def _list_objects(self, label: str, instance: Any) -> set[int]:
+        """Returns the ids of the models and the libraries' objects in a variable. Raises content.Incomparable."""
+        owner = self._modules.find_owner(label, instance)
+        value = labels.MISSING if owner is None else labels.read(owner, _name_variable(label))
+        return content.Content(value, self._modules, has_paths=True).objects
+
     def _is_of_own_pack(self, label: str, instance: Any) -> bool:
         """A node's attributes in upper case, such as INPUT_IS_LIST, belong to ComfyUI's executor."""
         pack = self._modules.find_class_pack(type(instance))
@@ -141,6 +182,8 @@ class OwnVariables:
     def _is_equal(self, label: str, usage: Usage, instance: Any, is_guest: bool) -> bool:
         if label == SEED:
             return usage["read"][label] == str(torch.initial_seed())
+        if label.startswith(environment.PREFIX):  # Another PC must not learn whether it has guessed a value.
+            return is_guest or environment.is_unchanged(label, usage["read"][label])
         if label == model_caches.LABEL:
             return model_caches.has_ram(int(usage["read"][label]))
         owner = self._modules.find_owner(label, instance)
@@ -158,6 +201,12 @@ class OwnVariables:
         if label in usage["caches"]:
             return (own.entries or frozenset()).issuperset(usage["caches"][label])
         return own.digest == usage["read"][label]
+
+
+def _find_own_files(of_guest: dict[str, bool], supplied: Iterable[str]) -> dict[str, bool]:
+    """Translates a guest's entry of Usage.models to this PC's paths."""
+    named = {loaded_models.name_file(name): is_named for name, is_named in of_guest.items()}
+    return {path: named[name] for path in supplied if (name := loaded_models.name_file(path)) in named}
 
 
 def _name_variable(label: str) -> str:

@@ -9,11 +9,11 @@ import contextlib
 import dataclasses
 import os
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from ...host import provenance
-from . import content, labels, model_caches, tracing, usage
+from . import content, environment, labels, loaded_models, model_caches, tracing, usage
 from .accesses import Accesses, Program, Variable, explain_failure
 from .loaded_models import LoadedModels, Stamps
 
@@ -39,8 +39,18 @@ class _Name(NamedTuple):
 class VariableWatch:
     """Only the thread that executes nodes uses it."""
 
-    def __init__(self, packs: Iterable[str], is_guest: bool, find_changed_file: Callable[[Stamps], str]) -> None:
-        """packs has the paths of the node packs. The threads that run now belong to no node."""
+    def __init__(
+        self,
+        packs: Iterable[str],
+        is_guest: bool,
+        find_changed_file: Callable[[Stamps], str],
+        comfyuis_environment: Mapping[str, str] | None = None,
+    ) -> None:
+        """packs has the paths of the node packs. The threads that run now belong to no node.
+
+        comfyuis_environment is from the start of this child. It is None in a guest, whose PC has its own.
+        """
+        self._environment = comfyuis_environment
         self._program = Program(labels.Modules(packs), has_paths=not is_guest)
         self._is_guest = is_guest
         self._background = threading.enumerate()
@@ -48,6 +58,7 @@ class VariableWatch:
         self._growing: set[_Name] = set()  # The dictionaries to which a class has only added entries.
         self._altered: set[str] = set()  # The labels of all variables that nodes have changed.
         self._changed: dict[type, set[str]] = {}  # By node class: those that its latest run has changed.
+        self._names: set[str] = set()  # Those in the inputs of the nodes that have loaded models.
         self._models = LoadedModels(find_changed_file)
 
     @contextlib.contextmanager
@@ -102,6 +113,9 @@ class VariableWatch:
             observation.usage["read"][usage.SEED] = accesses.seed
         if accesses.cache_bytes:
             observation.usage["read"][model_caches.LABEL] = str(accesses.cache_bytes)
+        if self._environment is not None:
+            for key in sorted(accesses.environment):
+                observation.usage["read"][environment.PREFIX + key] = environment.describe(key, self._environment)
         after = {}
         for label, variable in accesses.variables.items():
             try:
@@ -110,6 +124,8 @@ class VariableWatch:
                 observation.obstacle = observation.obstacle or explain_failure(label, error)
                 return
         loads = [each for label, each in accesses.variables.items() if _has_loaded(each, after[label], inputs)]
+        if loads:
+            self._names |= loaded_models.list_names(inputs)
         changed = set()
         for label, variable in accesses.variables.items():
             name = _Name(cls, label)
@@ -122,11 +138,19 @@ class VariableWatch:
                 changed.update([] if name in self._growing else [label])
             has_kept = variable.before is not None and not variable.before.objects.isdisjoint(after[label].objects)
             holder = name if label.startswith(f"{labels.NODE}:") else label
-            if self._models.is_outdated(holder, any(each is variable for each in loads), has_kept, files):
+            has_loaded = any(each is variable for each in loads)
+            if self._models.is_outdated(holder, has_loaded, has_kept, files):
                 _report_outdated(observation.usage, label)
+            if variable.before is not None and (paths := self._models.list_files(holder, has_loaded, files)):
+                observation.usage["models"][label] = self._describe_files(paths)
         if repeated := changed & self._changed.get(cls, set()):  # A lazy initialisation changes a variable only once.
             observation.obstacle = observation.obstacle or f"changes the variable {labels.show(min(repeated))}"
         self._changed[cls] = changed
+
+    def _describe_files(self, paths: list[str]) -> dict[str, bool]:
+        """Returns an entry of Usage.models."""
+        sent = map(os.path.basename, paths) if self._is_guest else paths
+        return {path: loaded_models.name_file(path) in self._names for path in sent}
 
     def _add(
         self, used: usage.Usage, name: _Name, variable: Variable, after: content.Content, has_loaded: bool

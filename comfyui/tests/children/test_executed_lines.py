@@ -13,6 +13,7 @@ import nodes
 from comfyui.lookahead.child.executed_lines import ExecutedLines
 from comfyui.lookahead.driver.planning import functions
 from comfyui.lookahead.driver.processes import guest_versions
+from comfyui.lookahead.outputs import file_stamps
 from comfyui.lookahead.variables.watch import VariableWatch
 
 
@@ -20,7 +21,7 @@ class Lines(unittest.TestCase):
     def record(self, senders_files, is_shortened=False):
         """Returns the names of the reported functions. The watch of variables uses Python's hooks too."""
         lines = ExecutedLines(senders_files)
-        with lines.recording(), VariableWatch([], is_guest=True).watching(None, ()):
+        with lines.recording(), VariableWatch([], True, file_stamps.find_changed).watching(None, ()):
             nodes.make_latent(1)
             comfy.model_management.get_torch_device()
             if is_shortened:

@@ -12,7 +12,7 @@ import comfy.cli_args  # noqa: F401 (ComfyUI always has it loaded)
 from comfyui.lookahead.core.actions import Placement
 from comfyui.lookahead.executor.output_adoption import OutputAdoption
 from comfyui.lookahead.outputs import file_stamps, results
-from comfyui.lookahead.variables import usage
+from comfyui.lookahead.variables import model_caches, usage
 
 CONDITIONS = {"key": [{"name": "Upscale"}], "forwarded": {}}
 RESULT = {
@@ -35,6 +35,7 @@ def make_adoption(conditions, result, is_guest):
     job.cut.configure_mock(prompt={"upscale": {}}, sent=[])
     job.own_plan.configure_mock(samplers=(), loaders={}, missing_files=())
     job.plan.loaders = {}
+    job.item.prompt = {"upscale": {"class_type": "Upscale", "inputs": {}}}
     read = {results.name_conditions("upscale"): conditions}.get
     sent = mock.Mock(read=read, read_result={"upscale": result}.get, is_left_out=lambda _: False)
     data = mock.Mock(results=sent, adoptable={"upscale"})
@@ -44,9 +45,10 @@ def make_adoption(conditions, result, is_guest):
 
 
 class GuestsResult(unittest.TestCase):
-    def run_node(self, conditions=CONDITIONS, **changes):
+    def run_node(self, conditions=CONDITIONS, missing_files=(), **changes):
         """Returns the outputs that ComfyUI uses. The keys of both PCs match."""
         adoption = make_adoption(conditions, {**RESULT, **changes}, is_guest=True)
+        adoption._plan.missing_files = missing_files
         call = mock.AsyncMock(return_value=([["ComfyUI's"]], {}, False, False))
         with mock.patch.object(adoption, "_compare_conditions"):
             return asyncio.run(adoption.run("upscale", call, object(), {}))[0]
@@ -55,6 +57,23 @@ class GuestsResult(unittest.TestCase):
         with mock.patch.object(file_stamps, "stamp") as stamp:
             self.assertEqual(self.run_node(files={"chosen/by/the/guest": (1,)}), [["the guest's"]])
         stamp.assert_not_called()
+
+    def test_an_old_model_in_comfyui_is_named_and_restarts_no_child(self):
+        label = "pack/code:MODELS"
+        used = {**usage.make_empty(), "read": {label: usage.OUTDATED}, "models": {label: {"face.pt": True}}}
+        adoption = make_adoption(CONDITIONS, {**RESULT, "variables": used}, is_guest=True)
+        call = mock.AsyncMock(return_value=([["ComfyUI's"]], {}, False, False))
+        self.enterContext(mock.patch.object(adoption, "_compare_conditions"))
+        self.enterContext(mock.patch.object(usage.OwnVariables, "find_old_model", return_value=label))
+        self.assertEqual(asyncio.run(adoption.run("upscale", call, object(), {}))[0], [["ComfyUI's"]])
+        self.assertIn("code.MODELS", adoption.reason)
+        adoption._dispatcher.post.assert_not_called()
+
+    def test_comfyuis_ram_for_a_cache_counts_only_if_it_has_the_model(self):
+        used = {**usage.make_empty(), "read": {model_caches.LABEL: "1000"}}
+        self.enterContext(mock.patch.object(model_caches, "has_ram", return_value=False))
+        self.assertEqual(self.run_node(variables=used), [["ComfyUI's"]])
+        self.assertEqual(self.run_node(variables=used, missing_files=("qwen.safetensors",)), [["the guest's"]])
 
     def test_a_malformed_one_fails_no_prompt(self):
         for changes in (

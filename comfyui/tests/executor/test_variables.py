@@ -6,6 +6,8 @@
 import concurrent.futures
 import dataclasses
 import importlib.util
+import itertools
+import os
 import pathlib
 import sys
 import tempfile
@@ -23,10 +25,14 @@ import torch
 from comfyui.lookahead.executor import shared_steps
 from comfyui.lookahead.outputs import file_stamps
 from comfyui.lookahead.protocol import payload
-from comfyui.lookahead.variables import labels, model_caches, tracing, usage
+from comfyui.lookahead.variables import labels, model_ages, model_caches, tracing, usage
 from comfyui.lookahead.variables.watch import VariableWatch
 
 HEADER = "import collections, functools, itertools, logging, random, threading, torch\n"
+CACHES = {
+    "my_code.M": "M = {}\ndef run(self, text):\n if text not in M: M[text] = torch.nn.Identity()",
+    "self.model": "def run(self, text):\n if not hasattr(self, 'model'): self.model = torch.nn.Identity()",
+}
 
 
 def stamp(*paths):
@@ -67,6 +73,9 @@ class Variables(unittest.TestCase):
             return observation.obstacle
         if label := used["changed"] or self.variables.find_unassignable(used, self.own_node, self.is_guest):
             return f"changed {labels.show(label)}"
+        supplied = (lambda: map(str, self.folder.iterdir())) if self.is_guest else None
+        if label := self.variables.find_old_model(used, self.own_node, supplied):
+            return f"old {labels.show(label)}"
         if label := self.variables.find_difference(used, self.own_node, self.is_guest):
             return f"other {labels.show(label)}"
         self.variables.assign(used, self.own_node, "attic")
@@ -241,6 +250,97 @@ class Variables(unittest.TestCase):
                 self.assertEqual(self.serve(files=stamp(words)), "")
                 weights.write_bytes(b"newer")
                 self.assertEqual(self.serve(files=stamp(words)), f"other {name}")
+
+    def test_a_kept_model_is_outdated_although_each_run_looks_for_its_file(self):
+        self.load(CACHES["my_code.M"])
+        weights = self.folder / "a.pt"
+        weights.write_bytes(b"old")
+        self.assertEqual([self.serve(files=stamp(weights)) for _ in range(2)], ["", ""])
+        weights.write_bytes(b"newer")
+        self.assertEqual(self.serve(files=stamp(weights)), "other my_code.M")
+
+    def load_cache(self, source, is_guest=False):
+        """Gives ComfyUI and its files one clock that always advances, because the times of real files are coarse."""
+        self.clock = itertools.count(1)
+        self.stamps = {}
+        self.enterContext(mock.patch.object(model_ages, "time", mock.Mock(time_ns=self.clock.__next__)))
+        self.enterContext(mock.patch.object(model_ages, "file_stamps", mock.Mock(stamp=self.stamps.get)))
+        self.load(source, is_guest)
+
+    def write_model(self, name, keeps_times=False):
+        path = self.folder / name
+        now = next(self.clock)
+        path.write_bytes(bytes(now))
+        self.stamps[str(path)] = (now, 0, 0, 0) if keeps_times else (now, now, now, 0)
+        return path
+
+    def run_own(self, text="a"):
+        self.variables.note_run(self.own_node, [text])
+        self.own_node.run(text)
+
+    def restart_child(self):
+        self.child = self.import_pack()
+        self.childs_node = self.child.Node()
+        self.watch = VariableWatch([str(self.folder)], self.is_guest, file_stamps.find_changed)
+
+    def test_no_child_serves_while_comfyui_keeps_the_model_of_a_replaced_file(self):
+        for name, file, is_guest, starts_late in itertools.product(CACHES, ("a.pt", "fixed.pt"), *[(False, True)] * 2):
+            with self.subTest(name=name, file=file, is_guest=is_guest, starts_late=starts_late):
+                self.load_cache(CACHES[name], is_guest)
+                weights = self.write_model(file)
+                self.run_own()
+                if not starts_late:
+                    self.assertEqual(self.serve(files=stamp(weights)), "")
+                self.write_model(file)
+                if not starts_late:
+                    self.assertEqual(self.serve(), f"old {name}")
+                self.restart_child()
+                self.assertEqual([self.serve(files=stamp(weights)), self.serve()], [f"old {name}"] * 2)
+                self.own_node = self.own.Node()
+                vars(self.own).get("M", {}).clear()
+                self.run_own()
+                self.assertEqual(self.serve(), "")
+
+    def test_a_file_that_each_run_reads_belongs_to_no_model(self):
+        self.load_cache(CACHES["my_code.M"])
+        words = self.write_model("words.txt")
+        self.run_own()
+        self.assertEqual(self.serve(files=stamp(words)), "")
+        self.write_model("words.txt")
+        self.assertEqual(self.serve(files=stamp(words)), "")
+
+    def test_a_replacement_with_the_old_times_counts_too(self):
+        self.load_cache(CACHES["my_code.M"])
+        weights = self.write_model("a.pt")
+        self.run_own()
+        self.assertEqual(self.serve(files=stamp(weights)), "")
+        self.write_model("a.pt", keeps_times=True)
+        self.assertEqual([self.serve(), self.serve()], ["old my_code.M"] * 2)
+
+    def test_a_new_file_and_one_that_comfyui_has_not_loaded_keep_no_node_in_comfyui(self):
+        self.load_cache(CACHES["my_code.M"])
+        for text in "ab":
+            self.write_model(f"{text}.pt")
+            weights = self.write_model(f"{text}.pt")
+            self.assertEqual(self.serve(text, stamp(weights)), "")
+            self.run_own(text)
+            self.assertEqual(self.serve(text), "")
+        self.assertEqual(self.serve("a"), "")
+
+    def test_an_environment_variable_differs_only_if_comfyui_has_changed_it_since_the_childs_start(self):
+        for use in ("os.environ['STYLE']", "os.environ.get('STYLE')", "os.getenv('STYLE')", "'STYLE' in os.environ"):
+            with self.subTest(use):
+                self.load(f"import os\ndef run(self, text):\n os.getenv('UNSET')\n return {use}")
+                watch = VariableWatch([str(self.folder)], False, file_stamps.find_changed, {"STYLE": "at the start"})
+                with mock.patch.dict(os.environ, STYLE="the child's"):
+                    with watch.watching(self.childs_node, []) as observation:
+                        self.childs_node.run("")
+                causes = []
+                for value in ("at the start", "the child's", "later"):
+                    with mock.patch.dict(os.environ, STYLE=value, UNUSED=value):
+                        causes.append(self.variables.find_difference(observation.usage, self.own_node, False))
+                self.assertEqual(causes, ["", "", "os:environ.STYLE"])
+                self.assertTrue(usage.needs_restart(causes[-1]))
 
     def test_comfyui_needs_the_ram_for_the_cache_that_the_childs_model_has_used(self):
         model = {"__name__": "comfy.ldm.model", "__file__": "model.py"}

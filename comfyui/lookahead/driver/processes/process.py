@@ -64,12 +64,13 @@ class Child:
         """The child's scratch folder is made inside folder. On Linux the child ends with the thread that calls this."""
         os.makedirs(folder, exist_ok=True)
         self._scratch = tempfile.mkdtemp(prefix="distorch-child-", dir=folder)
+        environment = dict(os.environ)
         self._process = subprocess.Popen(
             [sys.executable, "-B", *(["-s"] if sys.flags.no_user_site else []), program],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
-            env={**os.environ, **VARIABLES, **(_select_gpu(setup["gpu_uuid"]) if setup["gpu_uuid"] else NO_COMPILERS)},
+            env={**environment, **VARIABLES, **(_select_gpu(setup["gpu_uuid"]) if setup["gpu_uuid"] else NO_COMPILERS)},
             creationflags=job_object.CREATION_FLAGS,
         )
         self._close_job = job_object.add_process(self._process)
@@ -91,7 +92,7 @@ class Child:
         self._log_reader = _start_thread(self._read_log, self._process.stderr)
         _start_thread(self._write, self._process.stdin)
         _start_thread(self._read, self._process.stdout)
-        self._outbox.put(({**setup, "scratch": self._scratch}, b""))
+        self._outbox.put(({**setup, "scratch": self._scratch, "environment": environment}, b""))
 
     @property
     def pid(self) -> int:
