@@ -42,6 +42,7 @@ class Feature(enum.Enum):
     CFG_SPLIT = "passing a MODEL of the cluster through MultiGPU CFG Split"
     UNLOAD = "passing Unload Models on to the cluster"
     INPUT_COPIES = "deleting a farm's unused copies of input files"
+    PROMPT_HANDLERS = "running prompt handlers when a farm accepts a prompt"
 
 
 SWITCH_FEATURES = (Feature.LOOKAHEAD, Feature.NODE_OUTPUTS, Feature.BUFFER_RELEASE, Feature.VRAM_HEADROOM)

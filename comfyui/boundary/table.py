@@ -441,6 +441,8 @@ _SERVER = [
         "add_on_prompt_handler(handler)"),
     *declare(Feature.INPUT_COPIES, Use.READ, "they hold the copies", "folder_paths",
         "get_input_directory()", "get_output_directory()", "get_temp_directory()"),
+    *declare(Feature.PROMPT_HANDLERS, Use.OVERRIDDEN, "handlers run once, and the farm relays their messages",
+        _PROMPT_SERVER, "trigger_on_prompt(json_data)", ".on_prompt_handlers", "send_sync(event, data, sid=)"),
     *declare(Feature.BORROWING, Use.READ, "it is part of the need", _MANAGEMENT, "extra_reserved_memory()"),
     *declare(Feature.BORROWING, Use.REPLACED, "it receives the working memory of a local model", _MANAGEMENT,
         _LOAD_MODELS),

@@ -299,12 +299,13 @@ def _list_optional_inputs(cls: Any) -> set[str]:
         return set()
 
 
-def _find_root(cls: type, folders: list[str]) -> str:
+def find_root(cls: type, folders: list[str]) -> str:
     """Returns the entry of a custom_nodes folder that has a class's source, or ""."""
-    return _find_entry(getattr(sys.modules.get(cls.__module__), "__file__", None) or "", folders)
+    return find_entry(getattr(sys.modules.get(cls.__module__), "__file__", None) or "", folders)
 
 
-def _find_entry(path: str, folders: list[str]) -> str:
+def find_entry(path: str, folders: list[str]) -> str:
+    """Returns the entry of a custom_nodes folder that is or contains a file, or ""."""
     for folder in folders:
         prefix = os.path.join(os.path.abspath(folder), "")
         if path and (absolute := os.path.abspath(path)).startswith(prefix):
@@ -325,10 +326,10 @@ def examine_all(classes: Mapping[str, Any], folders: list[str]) -> dict[str, Rep
     """Returns a report for each class whose source is in one of the custom_nodes folders, apart from this pack's."""
     by_root: dict[str, dict[str, Any]] = collections.defaultdict(dict)
     for name, cls in classes.items():
-        by_root[_find_root(cls, folders)][name] = cls
+        by_root[find_root(cls, folders)][name] = cls
     reports = {}
-    for root in by_root.keys() - {"", _find_entry(__file__, folders)}:
+    for root in by_root.keys() - {"", find_entry(__file__, folders)}:
         pack = Pack(_read_sources(root))
         for name, cls in by_root[root].items():
-            reports[name] = examine(cls, pack, [each for each in cls.__mro__ if _find_root(each, folders) == root])
+            reports[name] = examine(cls, pack, [each for each in cls.__mro__ if find_root(each, folders) == root])
     return reports

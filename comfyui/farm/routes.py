@@ -10,14 +10,18 @@ import functools
 from typing import Any
 
 import folder_paths
-
 import nodes as comfy_nodes
 
+from .. import boundary
 from ..setup.route_table import add_route
-from . import digests, node_state
+from . import digests, node_state, prompt_handlers
 
 DIGEST_WAIT_SECONDS = 2.0  # A request waits this long for files that are being read.
 MAX_NAMES = 1000
+
+
+def _list_pack_folders() -> list[str]:
+    return list(folder_paths.folder_names_and_paths.get("custom_nodes", [[]])[0])
 
 
 def serve(server: Any) -> None:
@@ -26,16 +30,32 @@ def serve(server: Any) -> None:
     from aiohttp import web
 
     cache = digests.DigestCache()
+    can_run_handlers = boundary.is_on(boundary.Feature.PROMPT_HANDLERS)
 
     @functools.cache
     def start_examination() -> asyncio.Future[dict[str, node_state.Report]]:
         """Runs once, because ComfyUI loads its packs only at its start."""
-        folders = folder_paths.folder_names_and_paths.get("custom_nodes", [[]])[0]
         classes = dict(comfy_nodes.NODE_CLASS_MAPPINGS)
-        return asyncio.ensure_future(asyncio.to_thread(node_state.examine_all, classes, list(folders)))
+        return asyncio.ensure_future(asyncio.to_thread(node_state.examine_all, classes, _list_pack_folders()))
 
     async def report_state(_: Any) -> Any:
-        return web.json_response(await asyncio.shield(start_examination()))
+        reports, folders = await asyncio.shield(start_examination()), _list_pack_folders()
+        roots = prompt_handlers.find_roots(server, folders) if can_run_handlers else set()
+        classes = comfy_nodes.NODE_CLASS_MAPPINGS
+        with_handler = {name for name, cls in classes.items() if node_state.find_root(cls, folders) in roots}
+        return web.json_response(
+            {name: {**report, "has_prompt_handler": name in with_handler} for name, report in reports.items()}
+        )
+
+    async def run_handlers(request: Any) -> Any:
+        try:
+            body = await request.json()
+        except ValueError:
+            body = None
+        skip = body.get("skip", []) if isinstance(body, dict) else None
+        if not isinstance(skip, list) or not isinstance(body.get("request"), dict):
+            return web.Response(status=400, text="The body must be a JSON object with a request and a list skip.")
+        return web.json_response(prompt_handlers.run(server, body["request"], skip, _list_pack_folders()))
 
     async def report_digests(request: Any) -> Any:
         try:
@@ -49,3 +69,6 @@ def serve(server: Any) -> None:
 
     add_route(server, "GET /distorch/node-state", report_state)
     add_route(server, "POST /distorch/model-digests", report_digests)
+    if can_run_handlers:
+        prompt_handlers.install(server, _list_pack_folders)
+        add_route(server, "POST /distorch/prompt-handlers", run_handlers)

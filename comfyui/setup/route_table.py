@@ -45,6 +45,7 @@ ROUTES = {
     "POST /distorch/next": Route(Access.ANYONE, takes_prompt=True),
     "POST /distorch/owner": Route(Access.ANYONE),
     "POST /distorch/presence": Route(Access.ANYONE),
+    "POST /distorch/prompt-handlers": Route(Access.ANYONE, takes_prompt=True),
     "POST /distorch/quality": Route(Access.ANYONE, takes_prompt=True),
     "POST /distorch/queueing": Route(Access.ANYONE),
     "POST /distorch/retry": Route(Access.ANYONE),

@@ -20,6 +20,7 @@ type Backend interface {
 	Scheduler
 	FileStore
 	FileLocator
+	HandlerRunner
 
 	// ObjectInfo is the union over known workers of what GET /object_info lists,
 	// by class, each as its worker gave it; changed is closed when it is no longer
@@ -132,6 +133,8 @@ type Prompt struct {
 	ExtraData json.RawMessage
 	// Assigned is AssignedWorkers of Graph. Without it the backend ignores assignments.
 	Assigned []string
+	// Handled are the node packs whose prompt handlers have run. The worker must not run those again.
+	Handled []string `json:",omitzero"`
 	// Owner is an opaque name. The results belong to it, and the inputs may. Empty means shared.
 	Owner string `json:",omitzero"`
 	// Bindings are the stored files that the prompt named when it was accepted. They are valid if IsBound.

@@ -98,7 +98,7 @@ func (s *Server) readFirstVariation(ctx context.Context, graph jsontext.Value, e
 	if len(extra) > 0 {
 		submission.Set("extra_data", extra)
 	}
-	e, answered, refused, err := s.read(ctx, submission.JSON(), "")
+	e, answered, refused, err := s.read(ctx, submission.JSON(), origin{})
 	switch {
 	case err != nil:
 		return nil, err

@@ -32,6 +32,9 @@ func demandKey(p *Prompt, files []FileRef) string {
 	if p.IsUnchecked { // its needs are not known
 		fmt.Fprintf(&b, "unchecked %q", p.ID)
 	}
+	if len(p.Handled) > 0 { // it needs distorch's node pack
+		b.WriteString("handled")
+	}
 	needs.WriteKey(&b, p.Graph)
 	fmt.Fprintf(&b, "assigned %q files %q", p.Assigned, files)
 	sum := sha256.Sum256(b.Bytes())

@@ -93,7 +93,7 @@ func (s *Server) encodeText(ctx context.Context, encoder textEncoder, prompt str
 		"encode", node("CLIPTextEncode", "text", prompt, "clip", array(text("load"), encode(0))),
 		"export", node(textExportClass, "conditioning", array(text("encode"), encode(0))),
 	)
-	e, _, refused, err := s.read(ctx, fields("prompt", graph, "front", true).JSON(), "")
+	e, _, refused, err := s.read(ctx, fields("prompt", graph, "front", true).JSON(), origin{})
 	if err != nil {
 		return nil, err
 	}

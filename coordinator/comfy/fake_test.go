@@ -119,6 +119,7 @@ func (*fakeBackend) Bind(context.Context, *Prompt) ([]Binding, error)           
 func (*fakeBackend) BindWorkerFiles(context.Context, *Prompt) ([]Binding, error) { return nil, nil }
 func (*fakeBackend) HasFolder(context.Context, string, string, string) bool      { return false }
 func (*fakeBackend) LocateFile(context.Context, FileRef) bool                    { return false }
+func (*fakeBackend) ConfirmFile(context.Context, FileRef) bool                   { return true }
 func (*fakeBackend) AbandonResults(...string)                                    {}
 
 func (*fakeBackend) Stat(_ context.Context, f FileRef) (StoredFile, error) {
@@ -223,6 +224,10 @@ func (b *fakeBackend) Get(_ context.Context, at string, _ url.Values) (*http.Res
 		r.Header.Set(k, b.headers.Get(k))
 	}
 	return r, nil
+}
+
+func (*fakeBackend) RunHandlers(context.Context, *Prompt, func() json.RawMessage) (Handled, error) {
+	return Handled{}, nil
 }
 
 func (b *fakeBackend) Forward(context.Context, *Forwarded) (*http.Response, error) {

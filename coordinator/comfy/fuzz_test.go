@@ -37,7 +37,7 @@ func FuzzPrompt(f *testing.F) {
 
 // readTwice holds a prompt that was read against itself read again.
 func readTwice(t *testing.T, s *Server, body []byte) {
-	e, answered, refused, err := s.read(t.Context(), body, "")
+	e, answered, refused, err := s.read(t.Context(), body, origin{isClient: true})
 	switch {
 	case err != nil:
 		return
@@ -51,7 +51,7 @@ func readTwice(t *testing.T, s *Server, body []byte) {
 		t.Fatalf("answered %s for %s", answered, e.item(e.body.Load()))
 	}
 	again := fields("prompt", e.body.Load().prompt.Graph, "partial_execution_targets", e.body.Load().prompt.Outputs, "number", e.number).JSON()
-	e2, _, refused, err := s.read(t.Context(), again, "")
+	e2, _, refused, err := s.read(t.Context(), again, origin{})
 	if err != nil || refused != nil {
 		t.Fatalf("%s is not valid again: %v, %v", again, refused, err)
 	}

@@ -12,12 +12,18 @@ import (
 // maxLocateTime limits how long one prompt or batch waits for workers' answers about their own files.
 const maxLocateTime = 5 * time.Second
 
+// maxConfirmTime limits the further wait for files that no worker is known to have. The validation depends on those.
+const maxConfirmTime = 30 * time.Second
+
 // FileLocator is the part of Backend that asks workers for their own files, which their menus may not list.
 type FileLocator interface {
 	// LocateFile asks all connected workers for a file that the farm does not store, and records the answers
 	// for Check and ReserveOn. It reports false only if no worker can have the file: a worker that has not
 	// answered when ctx or a short timeout ends may have it.
 	LocateFile(ctx context.Context, f FileRef) bool
+	// ConfirmFile waits for the answers that LocateFile has not received, until a worker has the file or ctx ends.
+	// It reports false only if no worker can have the file.
+	ConfirmFile(ctx context.Context, f FileRef) bool
 	// BindWorkerFiles returns the current content of the workers' own files that p names outside p.Bindings.
 	// It omits a file whose content is not known when ctx or a short timeout ends. The backend checks that
 	// file when p starts. The error matches ErrAmbiguousFile if workers that could run p differ in a file.
@@ -33,6 +39,7 @@ type fileFinder struct {
 	backend   Backend
 	found     map[FileRef]bool // answers of LocateFile
 	remaining time.Duration    // of maxLocateTime
+	confirmed time.Duration    // spent in ConfirmFile
 }
 
 func newFileFinder(backend Backend) *fileFinder {
@@ -41,7 +48,16 @@ func newFileFinder(backend Backend) *fileFinder {
 
 // has reports whether the farm stores f or a worker may have it.
 func (d *fileFinder) has(ctx context.Context, f FileRef) bool {
-	return d.locate(ctx, f) || d.backend.HasFile(f)
+	mayExist := d.locate(ctx, f)
+	if isKnown := d.backend.HasFile(f); isKnown || !mayExist {
+		return isKnown
+	}
+	began := time.Now()
+	ctx, cancel := context.WithTimeout(ctx, maxConfirmTime-d.confirmed)
+	defer cancel()
+	d.found[f] = d.backend.ConfirmFile(ctx, f)
+	d.confirmed += time.Since(began)
+	return d.found[f]
 }
 
 // locateChoices asks the workers for all files that a prompt names, including those that validation found in a menu.

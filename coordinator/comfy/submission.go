@@ -20,6 +20,7 @@ func Secrets() []string {
 
 // submission is the body of POST /prompt.
 type submission struct {
+	request   *object        // the whole body
 	prompt    jsontext.Value // absent: nil
 	id        string         // "": the server makes one
 	canonical bool           // id is a UUID as ComfyUI writes one
@@ -44,6 +45,7 @@ func readSubmission(body []byte) (s submission, err error) {
 	if err != nil {
 		return s, fmt.Errorf("the body is %s, not an object", kindName(v))
 	}
+	s.request = o
 	s.prompt, _ = o.Get("prompt")
 	if number, ok := o.Get("number"); ok {
 		if s.number, err = queueNumber(number); err != nil {

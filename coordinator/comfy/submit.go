@@ -23,8 +23,11 @@ func (s *Server) submit(w http.ResponseWriter, r *http.Request) {
 	if !ok {
 		return
 	}
-	e, answered, refused, err := s.read(r.Context(), body, r.Header.Get("Comfy-Usage-Source"))
+	e, answered, refused, err := s.read(r.Context(), body, origin{isClient: true, source: r.Header.Get("Comfy-Usage-Source")})
 	switch {
+	case errors.Is(err, ErrHandlersUnavailable):
+		answer(w, http.StatusServiceUnavailable, (&refusal{Kind: noWorkerYet, Message: "The prompt cannot be checked yet", Details: err.Error()}).Body())
+		return
 	case errors.Is(err, errCannotBind):
 		s.refuse(w, err)
 		return
@@ -50,10 +53,15 @@ func (s *Server) submit(w http.ResponseWriter, r *http.Request) {
 	answer(w, http.StatusOK, answered)
 }
 
-// read makes an entry of a body, and the answer that it gets once it is queued. It
-// errs where ComfyUI answers 500. The source is what the client calls itself, for
-// paid nodes.
-func (s *Server) read(ctx context.Context, request []byte, source string) (*entry, []byte, *refusal, error) {
+// origin describes the sender of a submission. The zero value is the coordinator itself, as for a batch.
+type origin struct {
+	isClient bool   // it comes from POST /prompt, so prompt handlers run at once
+	source   string // the client's name for itself, for paid nodes
+}
+
+// read returns the entry of a request, and the answer that it gets once it is queued. It returns an error where
+// ComfyUI answers 500.
+func (s *Server) read(ctx context.Context, request []byte, from origin) (*entry, []byte, *refusal, error) {
 	sub, err := readSubmission(request)
 	if err != nil {
 		return nil, nil, nil, err
@@ -68,12 +76,19 @@ func (s *Server) read(ctx context.Context, request []byte, source string) (*entr
 			Details: "prompt_id must be a UUID string in canonical lowercase hyphenated form; omit it to let the server generate one",
 		}, nil
 	}
-	if _, named := sub.extra.Get("comfy_usage_source"); !named && source != "" {
-		sub.extra.Set("comfy_usage_source", text(source))
+	if _, named := sub.extra.Get("comfy_usage_source"); !named && from.source != "" {
+		sub.extra.Set("comfy_usage_source", text(from.source))
 	}
-	p := &Prompt{ID: cmp.Or(sub.id, uuid.NewV4().String()), ExtraData: []byte(sub.extra.JSON()), Owner: fileOwner(ctx)}
+	p := newPrompt(ctx, sub, nil)
 	files := newFileFinder(s.cfg.Backend)
 	c, refused, err := s.checkSubmission(ctx, files, sub, p)
+	if err == nil && from.isClient { // The first check has chosen the worker that holds the packs' state.
+		var packs []string
+		if sub, packs, err = s.applyHandlers(ctx, sub, p); len(packs) > 0 {
+			p = newPrompt(ctx, sub, packs)
+			c, refused, err = s.checkSubmission(ctx, files, sub, p)
+		}
+	}
 	if refused != nil || err != nil {
 		return nil, nil, refused, err
 	}
@@ -95,6 +110,13 @@ func (s *Server) read(ctx context.Context, request []byte, source string) (*entr
 	return e, fields("prompt_id", p.ID, "number", number, "node_errors", c.NodeErrors).JSON(), nil, nil
 }
 
+// newPrompt returns the prompt of a submission before its validation. handled is its field Handled.
+func newPrompt(ctx context.Context, sub submission, handled []string) *Prompt {
+	return &Prompt{
+		ID: cmp.Or(sub.id, uuid.NewV4().String()), Graph: []byte(sub.prompt), ExtraData: []byte(sub.extra.JSON()), Owner: fileOwner(ctx), Handled: handled,
+	}
+}
+
 // checkSubmission validates a submission, and completes p. While no worker is known, it leaves p unchecked.
 func (s *Server) checkSubmission(ctx context.Context, files *fileFinder, sub submission, p *Prompt) (*validate.Checked, *refusal, error) {
 	_, isAnyKnown := s.cfg.Backend.Undescribed()
@@ -103,7 +125,7 @@ func (s *Server) checkSubmission(ctx context.Context, files *fileFinder, sub sub
 	case err != nil || refused != nil && !refused.IsLack():
 		return nil, refused, err
 	case refused != nil && !isAnyKnown:
-		p.Graph, p.Targets, p.IsUnchecked, p.Outputs = []byte(sub.prompt), []byte(sub.targets), true, []string{}
+		p.Targets, p.IsUnchecked, p.Outputs = []byte(sub.targets), true, []string{}
 		return &validate.Checked{Shown: sub.prompt, NodeErrors: &object{}}, nil, nil
 	case refused != nil:
 		return nil, s.qualifyLack(refused), nil

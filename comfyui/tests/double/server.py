@@ -28,7 +28,7 @@ class PromptServer:
         self.last_node_id = None
         self.last_prompt_id = None
         self._numbers = itertools.count()
-        self._prompt_handlers = []
+        self.on_prompt_handlers = []
 
     def queue_updated(self):
         self.send_sync("status", {})
@@ -41,7 +41,12 @@ class PromptServer:
         script.record("text", prompt=self.last_prompt_id, node=node_id, text=text)
 
     def add_on_prompt_handler(self, handler):
-        self._prompt_handlers.append(handler)
+        self.on_prompt_handlers.append(handler)
+
+    def trigger_on_prompt(self, json_data):
+        for handler in self.on_prompt_handlers:
+            json_data = handler(json_data)
+        return json_data
 
     def add_routes(self):
         self.routes.get("/history")(self._read_history)
@@ -65,9 +70,7 @@ class PromptServer:
             return web.json_response({key: entry for key, entry in entries if wanted in (None, key)})
 
     async def _queue_prompt(self, request):
-        body = await request.json()
-        for handler in self._prompt_handlers:
-            body = handler(body)
+        body = self.trigger_on_prompt(await request.json())
         prompt_id = str(uuid.uuid4())
         is_valid, error, outputs, _ = await execution.validate_prompt(prompt_id, body["prompt"], None)
         if not is_valid:

@@ -1,10 +1,12 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""What a worker tells its farm: which nodes may have state, and the digests of model files."""
+"""What a worker tells its farm: which nodes may have state, the digests of model files, and its handlers' results."""
 
+import asyncio
 import hashlib
 import importlib.util
+import json
 import os
 import pathlib
 import sys
@@ -14,8 +16,12 @@ import unittest
 from unittest import mock
 
 import folder_paths
+import nodes
+import server
+from aiohttp import web
 
-from comfyui.farm import digests, node_state
+from comfyui.farm import digests, node_state, routes
+from comfyui.host import input_copies
 
 PACK = """
 import itertools, os, sys
@@ -123,6 +129,84 @@ class NodeState(unittest.TestCase):
                 self.assertRegex(reports[name]["cause"], cause or "^$")
                 self.assertEqual(reports[name]["explained_by_file"], name == "Loader")
                 self.assertEqual(reports[name]["only_with"], ["batch"] if name == "Batched" else [])
+
+
+SEED_PACK = """
+import functools, threading
+class Seed:
+    FUNCTION = "run"
+    def run(self): return ()
+def fail(request): raise KeyError("widget")
+def advance(server, request):
+    request["seed"] += 1
+    server.send_sync("seed", {"value": request["seed"]})
+    executor = threading.Thread(target=server.send_sync, args=("progress", {}))
+    executor.start()
+    executor.join()
+    return request
+def register(server): server.add_on_prompt_handler(functools.partial(advance, server))
+"""
+
+
+class PromptHandlers(unittest.TestCase):
+    def setUp(self):
+        folder = self.enterContext(tempfile.TemporaryDirectory())
+        self.enterContext(mock.patch.dict(folder_paths.folder_names_and_paths, custom_nodes=([folder], set())))
+        self.enterContext(mock.patch.object(server.PromptServer, "instance", None, create=True))
+        self.send = self.enterContext(mock.patch.object(server.PromptServer, "send_sync"))
+        self.own_handler = self.enterContext(mock.patch.object(input_copies, "NAMED_COPY")).findall
+        self.own_handler.return_value = []
+        self.server = server.PromptServer(None, None)
+        input_copies.install(self.server)
+        routes.serve(self.server)
+        self.pack = self.load(pathlib.Path(folder, "Seed-Pack", "__init__.py"), "seed_pack")
+        self.pack.register(self.server)
+        self.single = self.load(pathlib.Path(folder, "single.py"), "single_pack")
+
+    def load(self, path, name):
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(SEED_PACK)
+        spec = importlib.util.spec_from_file_location(name, path)
+        module = importlib.util.module_from_spec(spec)
+        spec.loader.exec_module(module)
+        self.enterContext(mock.patch.dict(sys.modules, {name: module}))
+        return module
+
+    def call(self, method, route, body=None):
+        request = web.Request(json.dumps(body).encode(), {}, {}, "192.0.2.7")
+        answer = asyncio.run(self.server.routes.handlers[method, "/distorch/" + route](request))
+        return json.loads(answer.body) if answer.status == 200 else answer.status
+
+    def test_handlers_run_once_and_their_messages_go_to_the_farm(self):
+        handled = self.call("POST", "prompt-handlers", {"request": {"seed": 7}})
+        messages = [{"type": "seed", "data": {"value": 8}}]
+        self.assertEqual(handled, {"request": {"seed": 8}, "packs": ["seed-pack"], "messages": messages})
+        self.send.assert_called_once_with("progress", {}, None)
+        self.own_handler.assert_not_called()
+        self.assertEqual(self.server.trigger_on_prompt({"seed": 8, "distorch_handled": ["seed-pack"]}), {"seed": 8})
+        self.own_handler.assert_called_once()
+        self.assertEqual(self.server.trigger_on_prompt({"seed": 8}), {"seed": 9})
+        self.send.assert_any_call("seed", {"value": 9})
+
+    def test_a_skipped_pack_runs_at_the_submission(self):
+        self.single.register(self.server)
+        handled = self.call("POST", "prompt-handlers", {"request": {"seed": 7}, "skip": ["seed-pack"]})
+        self.assertEqual((handled["request"], handled["packs"]), ({"seed": 8}, ["single"]))
+        self.assertEqual(self.server.trigger_on_prompt({"seed": 8, "distorch_handled": ["single"]}), {"seed": 9})
+
+    def test_a_failed_handler_does_not_stop_the_others(self):
+        self.server.on_prompt_handlers.insert(0, self.single.fail)
+        with self.assertLogs("distorch"):
+            self.assertEqual(self.call("POST", "prompt-handlers", {"request": {"seed": 7}})["request"], {"seed": 8})
+
+    def test_bad_bodies_are_refused(self):
+        for body in (None, [], {}, {"request": {}, "skip": "all"}):
+            self.assertEqual(self.call("POST", "prompt-handlers", body), 400)
+
+    def test_the_report_names_the_classes_of_packs_with_a_handler(self):
+        with mock.patch.dict(nodes.NODE_CLASS_MAPPINGS, {"A": self.pack.Seed, "B": self.single.Seed}, clear=True):
+            reports = self.call("GET", "node-state")
+        self.assertEqual({name: each["has_prompt_handler"] for name, each in reports.items()}, {"A": True, "B": False})
 
 
 class Digests(unittest.TestCase):

@@ -46,6 +46,7 @@ ADMITTED = {
     "POST /distorch/next": ANYONE,
     "POST /distorch/owner": ANYONE,
     "POST /distorch/presence": ANYONE,
+    "POST /distorch/prompt-handlers": ANYONE,
     "POST /distorch/quality": ANYONE,
     "POST /distorch/queueing": ANYONE,
     "POST /distorch/retry": ANYONE,

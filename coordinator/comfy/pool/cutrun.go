@@ -304,7 +304,7 @@ func (r *partRun) prompt(files map[cut.Value]string) *comfy.Prompt {
 	}
 	return &comfy.Prompt{
 		ID: client.ID, Graph: g.encode(), Outputs: targets, ExtraData: client.ExtraData,
-		Owner: client.Owner, Bindings: client.Bindings, IsBound: client.IsBound,
+		Owner: client.Owner, Bindings: client.Bindings, IsBound: client.IsBound, Handled: client.Handled,
 	}
 }
 

@@ -35,9 +35,12 @@ func (w *worker) digestOf(key string) string {
 }
 
 // canDigest reports whether the worker is connected and has the node pack. The pool's lock is held.
-func (w *worker) canDigest() bool {
-	_, hasPack := w.classes[w.pool.cfg.Loader]
-	return w.live && hasPack
+func (w *worker) canDigest() bool { return w.live && w.hasOwnPack() }
+
+// hasOwnPack reports whether the worker has distorch's node pack. The pool's lock is held.
+func (w *worker) hasOwnPack() bool {
+	_, hasLoader := w.classes[w.pool.cfg.Loader]
+	return hasLoader
 }
 
 // isOwnPack reports whether a class belongs to distorch's node pack, whose loaders name the cluster's files. The pool's

@@ -32,6 +32,8 @@ type stateReport struct {
 	IsExplainedByFile bool `json:"explained_by_file"`
 	// OnlyWith, if it is not empty, limits Cause to the nodes that set one of these inputs.
 	OnlyWith []string `json:"only_with"`
+	// HasPromptHandler means that the class's pack has a prompt handler. See handlers.go.
+	HasPromptHandler bool `json:"has_prompt_handler"`
 }
 
 func (r stateReport) isUnconditional() bool {

@@ -101,6 +101,43 @@ func (p *Pool) LocateFile(ctx context.Context, f comfy.FileRef) bool {
 
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	return mayHaveOwnFile(f, entries)
+}
+
+// ConfirmFile implements comfy.FileLocator.
+func (p *Pool) ConfirmFile(ctx context.Context, f comfy.FileRef) bool {
+	var entries []*ownFileEntry
+	var pending []chan struct{}
+	p.mu.Lock()
+	for _, w := range p.liveWorkersLocked() {
+		e := w.ownEntry(f)
+		if entries = append(entries, e); e.done != nil {
+			pending = append(pending, e.done)
+		}
+	}
+	p.mu.Unlock()
+	isFound := func() bool {
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		return slices.ContainsFunc(entries, func(e *ownFileEntry) bool { return e.exists })
+	}
+	for _, done := range pending {
+		if isFound() {
+			return true
+		}
+		select {
+		case <-done:
+		case <-ctx.Done():
+		}
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return mayHaveOwnFile(f, entries)
+}
+
+// mayHaveOwnFile reports whether a worker may have f. entries are those of the connected workers, and it marks the
+// unanswered ones as overdue. The pool's lock is held.
+func mayHaveOwnFile(f file, entries []*ownFileEntry) bool {
 	mayExist := len(entries) == 0 && f.Type == kindInput && f.Subfolder != "" // the menus of absent workers list only the top level
 	for _, e := range entries {
 		e.isOverdue = e.isOverdue || e.done != nil || !e.isKnown

@@ -78,6 +78,28 @@ func TestUnresponsiveWorkerDelaysASubmissionOnce(t *testing.T) {
 	})
 }
 
+func TestSlowWorkersMissingFileIsRefused(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		slow := scripted(t, comfyworker.Config{Intercept: func(next http.Handler) http.Handler {
+			return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				if r.URL.Path == "/api/view" {
+					time.Sleep(5 * locateTimeout)
+				}
+				next.ServeHTTP(w, r)
+			})
+		}})
+		slow.Put("input", "sub", "own.png", []byte("own"))
+		s := startSplitServer(t, started(t, Config{Poll: time.Second}, slow), t.TempDir(), &recordMap{all: map[string][]byte{}})
+		s.operate(true, "POST", "/v1/queue/pause", "")
+		for name, want := range map[string]int{"missing.png": http.StatusBadRequest, "sub/own.png": http.StatusOK} {
+			if status, body := s.submit(loading(t, "p", name)); status != want || want != http.StatusOK && !strings.Contains(body, name) {
+				t.Errorf("%s: %d %s", name, status, body)
+			}
+		}
+		time.Sleep(5 * locateTimeout) // the worker's last answer
+	})
+}
+
 func TestMaskOnAWorkersOwnImage(t *testing.T) {
 	a, b := scripted(t, comfyworker.Config{}), scripted(t, comfyworker.Config{})
 	p := started(t, Config{}, a, b)

@@ -42,6 +42,9 @@ func (p *Pool) missing(w *worker, d *demand) (out []string) {
 	}
 	out = append(out, p.lackedByNodes(w, d)...)
 	out = append(out, p.lackedState(w, d)...)
+	if len(d.Handled) > 0 && !w.hasOwnPack() {
+		out = append(out, lackedHandlerControl)
+	}
 	return out[:min(len(out), maxMissing)]
 }
 

@@ -255,9 +255,10 @@ func (r *run) post(ctx context.Context, g graph) (nodeErrors, error) {
 		PromptID  string          `json:"prompt_id"`
 		ExtraData json.RawMessage `json:"extra_data"`
 		Targets   []string        `json:"partial_execution_targets,omitempty"`
+		Handled   []string        `json:"distorch_handled,omitempty"`
 		// Metadata is empty, so that the worker derives none. The endpoint adds the client's to all frames.
 		Metadata struct{} `json:"workflow_metadata"`
-	}{Prompt: g.encode(), ClientID: r.client, PromptID: r.promptID(), ExtraData: extra.JSON(), Targets: r.prompt.Outputs}
+	}{Prompt: g.encode(), ClientID: r.client, PromptID: r.promptID(), ExtraData: extra.JSON(), Targets: r.prompt.Outputs, Handled: r.prompt.Handled}
 	ctx, cancel := context.WithTimeout(ctx, submitTimeout)
 	defer cancel()
 	return r.api.prompt(ctx, body)
