@@ -9,6 +9,7 @@ import importlib.util
 import json
 import os
 import pathlib
+import runpy
 import sys
 import tempfile
 import threading
@@ -17,7 +18,6 @@ from unittest import mock
 
 import folder_paths
 import nodes
-import server
 from aiohttp import web
 
 from comfyui.farm import digests, node_state, routes
@@ -152,11 +152,12 @@ class PromptHandlers(unittest.TestCase):
     def setUp(self):
         folder = self.enterContext(tempfile.TemporaryDirectory())
         self.enterContext(mock.patch.dict(folder_paths.folder_names_and_paths, custom_nodes=([folder], set())))
-        self.enterContext(mock.patch.object(server.PromptServer, "instance", None, create=True))
-        self.send = self.enterContext(mock.patch.object(server.PromptServer, "send_sync"))
+        double = pathlib.Path(folder_paths.__file__).with_name("server.py")  # The tests' own module has that name.
+        server_class = runpy.run_path(str(double))["PromptServer"]
+        self.send = self.enterContext(mock.patch.object(server_class, "send_sync"))
         self.own_handler = self.enterContext(mock.patch.object(input_copies, "NAMED_COPY")).findall
         self.own_handler.return_value = []
-        self.server = server.PromptServer(None, None)
+        self.server = server_class(None, None)
         input_copies.install(self.server)
         routes.serve(self.server)
         self.pack = self.load(pathlib.Path(folder, "Seed-Pack", "__init__.py"), "seed_pack")
