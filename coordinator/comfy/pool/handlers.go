@@ -18,7 +18,7 @@ import (
 // distorch's node pack runs the other packs' prompt handlers when a prompt is accepted. The later submission names
 // those packs, so that their handlers do not run again. See comfyui/farm/prompt_handlers.py.
 
-// lackedHandlerControl is what a worker without distorch's node pack lacks for a prompt whose handlers have run.
+// lackedHandlerControl is the missing item of a worker without distorch's node pack, if a prompt's handlers have run.
 const lackedHandlerControl = "distorch's node pack (the prompt's handlers have already run)"
 
 // handlerCall is a request to one worker.
