@@ -21,7 +21,6 @@ from aiohttp import web
 
 PACKAGE = nodes.NODE_CLASS_MAPPINGS["DistorchDemoText"].__module__.rpartition(".")[0]
 GPUS = importlib.import_module(f"{PACKAGE}.lookahead.driver.hardware.gpus")
-OWN_GPUS = importlib.import_module(f"{PACKAGE}.lookahead.driver.hardware.comfyui_gpus").ComfyUIGPUs
 READ_NODES = GPUS.read_nodes
 C_RUNTIME = ctypes.CDLL("ucrtbase")
 
@@ -40,12 +39,13 @@ def read_nodes_with_gpus(previous):
 
 
 def read_properties(_):
-    return types.SimpleNamespace(uuid=os.environ.get("CUDA_VISIBLE_DEVICES", "GPU-own"))
+    """A child selects its GPU by UUID. ComfyUI on Windows selects the first one by number."""
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES", "")
+    return types.SimpleNamespace(uuid=visible if visible.startswith("GPU-") else "GPU-own")
 
 
 GPUS.read_nodes = read_nodes_with_gpus
 torch.cpu.get_device_properties = read_properties
-OWN_GPUS.own = property(OWN_GPUS.own.func)  # A thread of distorch may have cached it before this pack was imported.
 
 
 @server.PromptServer.instance.routes.get("/two_gpus/counts")
