@@ -18,7 +18,7 @@ LAYER = "torch.nn.modules.module.Module"
 PRIVATE = re.compile(r"_[A-Za-z]\w*")
 NOT_OF_LIBRARIES = {
     *("_replace", "_asdict", "_fields", "_exit", "_getframe", "_handle", "_target", "_weakrefset"),  # Python's own
-    *("_lru_cache_wrapper", "_errno"),  # The second one belongs to Windows' C runtime.
+    *("_collections_abc", "_lru_cache_wrapper", "_errno"),  # The last one belongs to Windows' C runtime.
     # These are affixes and file keys.
     *("_function", "_hooks", "_transpose", "_torchdynamo", "_K", "_XS", "_quantization_metadata"),
 }

@@ -11,11 +11,11 @@ from typing import Any
 
 import torch
 
-from ...host import values
+from ...host import file_stamps, values
 from ...prompts import graph
 from ..calls.digests import digest_tensor
 from ..core.queued import Outputs
-from ..outputs import description, file_stamps, model_changes, results, tracer
+from ..outputs import description, model_changes, results, tracer
 from ..outputs.lineage import Digest, Traced
 from .fresh_models import LoadedPatcher
 

@@ -25,8 +25,8 @@ import numpy as np
 import torch
 
 from ...confinement import audit
-from ...host import provenance
-from ..outputs import file_stamps, pack_files
+from ...host import file_stamps, provenance
+from ..outputs import pack_files
 from .native_calls import NativeCalls
 
 WRITING_FLAGS = os.O_WRONLY | os.O_RDWR

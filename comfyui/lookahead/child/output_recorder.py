@@ -20,7 +20,7 @@ import torch
 from ...cluster import memory_size
 from ...forwards import call_cache
 from ...forwards.call_cache import Call
-from ...host import values
+from ...host import file_stamps, values
 from ...prompts import graph
 from ...prompts.job_planner import WEIGHT_TYPES
 from ..calls import first_steps, keys, pack_code, tracking
@@ -30,7 +30,7 @@ from ..core.queued import Inputs, Outputs
 from ..driver.hardware import memory
 from ..driver.job_data import answers
 from ..driver.job_data.readiness_job import TestKernels
-from ..outputs import description, file_stamps, lineage, results, tracer
+from ..outputs import description, lineage, results, tracer
 from ..outputs.lineage import Traced
 from ..protocol import guest, messages
 from ..variables import usage

@@ -26,7 +26,7 @@ from ... import boundary, sharing
 from ...endpoint import state as endpoint_state
 from ...forwards import replicas
 from ...forwards import state as forwards_state
-from ...host import running_prompt, values
+from ...host import file_stamps, running_prompt, values
 from ...prompts import graph, plan
 from .. import state as lookahead_state
 from ..calls import interception
@@ -36,7 +36,6 @@ from ..driver.job_data import readiness_job, weight_copies
 from ..driver.planning import files, remote_loras, sources
 from ..driver.processes import job_errors
 from ..executor import adapter, user_prompt
-from ..outputs import file_stamps
 from ..outputs.tracer import Tracer
 from ..protocol import messages, payload
 from ..variables.watch import VariableWatch

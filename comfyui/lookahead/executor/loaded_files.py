@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from ... import same
 from ...endpoint import state as endpoint_state
+from ...host import file_stamps
 from ...prompts import graph
 from ..driver.planning import files, offers
 from ..driver.planning.files import Reference, Stamps
@@ -86,7 +87,7 @@ class LoadedFiles:
             if is_missing and (find_agents(reference.name) or offers.find_missing(reference)):
                 is_missing = False  # Another PC's file takes its place.
             written = [path for path in stamps if stamps[path] != before.get(path)]
-            models = [path for path in written if files.MODEL_FILE.fullmatch(os.path.basename(path))]
+            models = [path for path in written if file_stamps.MODEL_FILE.fullmatch(os.path.basename(path))]
             if not is_missing and all(map(same.is_complete, models)):
                 changes.replaced.append(reference)
             elif reference in named or not is_missing:

@@ -13,6 +13,7 @@ from typing import Any
 
 from ... import late
 from ...forwards import call_cache
+from ...host import file_stamps
 from ...prompts import graph
 from ..calls import previews
 from ..calls import results as call_results
@@ -23,7 +24,7 @@ from ..core.queued import Inputs, Outputs
 from ..driver.dispatcher import Dispatcher
 from ..driver.job_data.preparation import JobData
 from ..driver.planning import files
-from ..outputs import absent, description, file_stamps, lineage, pack_files, replaced_code, results, tracer
+from ..outputs import absent, description, lineage, pack_files, replaced_code, results, tracer
 from ..variables import labels, model_caches, usage
 from . import local
 from .call_answers import CallAnswers

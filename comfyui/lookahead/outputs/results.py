@@ -11,13 +11,13 @@ from typing import Any, TypedDict
 import numpy as np
 import torch
 
+from ...host.file_stamps import Stamps
 from ...prompts.graph import Link
 from ..calls import results as call_results
 from ..calls.first_steps import FirstSteps
 from ..core.queued import Inputs
 from ..variables.usage import Usage
 from . import absent, lineage, tracer
-from .file_stamps import Stamps
 from .lineage import Traced
 
 Generators = dict[str, Any]  # The states of the global random generators, by name.

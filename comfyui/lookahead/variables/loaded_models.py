@@ -12,9 +12,8 @@ import os
 from collections.abc import Callable, Hashable, Iterable
 from typing import Any
 
-from ..driver.planning.files import MODEL_FILE
+from ...host.file_stamps import MODEL_FILE, Stamps
 
-Stamps = dict[str, tuple[int, ...]]  # By path. See outputs/file_stamps.py.
 MAX_NAME_CHARACTERS = 1024
 
 

@@ -15,7 +15,7 @@ import weakref
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
-from ..outputs import file_stamps
+from ...host import file_stamps
 from . import loaded_models
 
 

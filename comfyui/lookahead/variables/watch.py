@@ -13,9 +13,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from ...host import provenance
+from ...host.file_stamps import Stamps
 from . import content, environment, labels, loaded_models, model_caches, tracing, usage
 from .accesses import Accesses, Program, Variable, explain_failure
-from .loaded_models import LoadedModels, Stamps
+from .loaded_models import LoadedModels
 
 ENTRY_METHOD = "execute"  # Of a node with a schema.
 

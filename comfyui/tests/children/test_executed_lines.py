@@ -10,10 +10,10 @@ from unittest import mock
 import comfy.model_management
 import nodes
 
+from comfyui.host import file_stamps
 from comfyui.lookahead.child.executed_lines import ExecutedLines
 from comfyui.lookahead.driver.planning import functions
 from comfyui.lookahead.driver.processes import guest_versions
-from comfyui.lookahead.outputs import file_stamps
 from comfyui.lookahead.variables.watch import VariableWatch
 
 

@@ -11,9 +11,10 @@ import tempfile
 import unittest
 from unittest import mock
 
+from comfyui.host import file_stamps
 from comfyui.lookahead.child import fresh_cache
 from comfyui.lookahead.driver.job_data.node_results import NodeResults
-from comfyui.lookahead.outputs import absent, file_stamps
+from comfyui.lookahead.outputs import absent
 from executor.test_output_adoption import CONDITIONS, RESULT, make_adoption
 
 

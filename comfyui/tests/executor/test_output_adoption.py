@@ -9,9 +9,10 @@ from unittest import mock
 
 import comfy.cli_args  # noqa: F401 (ComfyUI always has it loaded)
 
+from comfyui.host import file_stamps
 from comfyui.lookahead.core.actions import Placement
 from comfyui.lookahead.executor.output_adoption import OutputAdoption
-from comfyui.lookahead.outputs import file_stamps, results
+from comfyui.lookahead.outputs import results
 from comfyui.lookahead.variables import model_caches, usage
 
 CONDITIONS = {"key": [{"name": "Upscale"}], "forwarded": {}}

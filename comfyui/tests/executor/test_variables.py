@@ -22,8 +22,8 @@ import comfy.model_management
 import nodes
 import torch
 
+from comfyui.host import file_stamps
 from comfyui.lookahead.executor import shared_steps
-from comfyui.lookahead.outputs import file_stamps
 from comfyui.lookahead.protocol import payload
 from comfyui.lookahead.variables import labels, model_ages, model_caches, tracing, usage
 from comfyui.lookahead.variables.watch import VariableWatch

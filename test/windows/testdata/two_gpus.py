@@ -26,7 +26,7 @@ C_RUNTIME = ctypes.CDLL("ucrtbase")
 
 assert pathlib.Path.read_text.__code__.co_filename.startswith("pathlib"), "the standard library is not in an archive"
 
-counts = collections.Counter()  # Of this process.
+counts = collections.Counter()  # Only ComfyUI counts, because a node that changes a variable cannot run in a child.
 
 
 def read_nodes_with_gpus(previous):
@@ -53,11 +53,16 @@ async def read_counts(_):
     return web.json_response(counts)
 
 
+def count_sampling():
+    counts["samplings"] += 1
+
+
 class PackSampler(nodes.KSampler):
     """Stands for a pack's sampler. It reads a file that no input names."""
 
     def sample(self, seed, **inputs):
-        counts["samplings"] += 1
+        if "DISTORCH_LOOKAHEAD_CHILD" not in os.environ:
+            count_sampling()
         with open(os.path.join(folder_paths.get_input_directory(), "偏移.txt"), encoding="utf-8") as file:
             return super().sample(seed=seed + int(file.read()), **inputs)
 

@@ -17,11 +17,11 @@ import folder_paths
 from .... import nodes
 from ....endpoint import state as endpoint_state
 from ....errors import ClusterError
+from ....host.file_stamps import MODEL_FILE
 from ....node_classes import loaders
 from ....prompts import graph, moves, plan
 from ....prompts.moves import LORA_FOLDER
 
-MODEL_FILE = re.compile(r"[^\n\0]{1,250}\.(safetensors|sft|gguf|ckpt|pt2?|pth|bin|pkl|onnx)", re.IGNORECASE)
 EMBEDDING = re.compile(r"embedding:(\s*)((?:\\[()]|[^\s,:()<\[])+)")
 ESCAPED_PARENTHESIS = re.compile(r"\\([()])")  # ComfyUI removes the backslash before it looks for an embedding.
 LORA_TAG = re.compile(r"<lora:([^:>\n]+)")  # Several packs load the LoRAs that a text names this way.

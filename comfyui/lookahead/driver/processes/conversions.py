@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 import torch
 
+from ....host import file_stamps
 from ....prompts.guests import MAX_CONVERTED_BYTES
-from ...outputs import file_stamps
 from ...protocol import guest, payload
 
 ADVICE = "Convert it to safetensors"

@@ -6,10 +6,12 @@
 from __future__ import annotations
 
 import os
+import re
 import stat
 
 Stamps = dict[str, tuple[int, ...]]  # By path.
 
+MODEL_FILE = re.compile(r"[^\n\0]{1,250}\.(safetensors|sft|gguf|ckpt|pt2?|pth|bin|pkl|onnx)", re.IGNORECASE)
 EXISTENCE_ENDING = os.sep + os.curdir
 
 
