@@ -164,9 +164,8 @@ class _Files:
         self._check_read(path)
 
     def _check_read(self, path: Any) -> None:
-        if isinstance(path, int):
+        if isinstance(path, int) or (path := os.fsdecode(path)) == os.devnull:  # Resolving Windows' "nul" can fail.
             return
-        path = os.fsdecode(path)
         # The name is compared first, because resolving every imported file would slow the start.
         if os.path.normcase(os.path.basename(path)) in self._hidden_names and _resolve(path) in self._hidden:
             _deny(f"read {path}")

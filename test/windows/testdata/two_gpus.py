@@ -25,6 +25,7 @@ READ_NODES = GPUS.read_nodes
 C_RUNTIME = ctypes.CDLL("ucrtbase")
 
 assert pathlib.Path.read_text.__code__.co_filename.startswith("pathlib"), "the standard library is not in an archive"
+pathlib.Path(os.devnull).read_bytes()  # The library dill, which the Impact Pack needs, does this at its import.
 
 counts = collections.Counter()  # Only ComfyUI counts, because a node that changes a variable cannot run in a child.
 
