@@ -43,7 +43,7 @@ func TestStageWithHeartbeatsIsNotCalledSilent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const why = "holds a forward and does not compute"
 		plan := planOf(1, "native/1/f32", "a")
-		o := &owner{server: &Server{}}
+		o := &owner{server: &Server{}, refreshing: true} // It starts no lookup of its deployment.
 		p := &pipeline{Deployment: Deployment{Plan: plan}, stages: plan.Stages, owner: o}
 		s := &session{pipeline: p, stage: plan.Stages[0], up: true, lastHeard: time.Now()}
 		p.sessions, o.plans = []*session{s}, map[pipelineID]*pipeline{{epoch: 1}: p}
