@@ -6,7 +6,6 @@ package comfy
 import (
 	"context"
 	"encoding/json"
-	"encoding/json/jsontext"
 	"errors"
 	"fmt"
 	"slices"
@@ -49,7 +48,7 @@ func (s *Server) applyHandlers(ctx context.Context, sub submission, p *Prompt) (
 	secrets := sub.extra.Filter(func(name string) bool { return slices.Contains(Secrets(), name) })
 	changed.extra = changed.extra.Merge(secrets.Members()...)
 	for _, m := range handled.Messages {
-		if f := textFrame(m.Type, jsontext.Value(m.Data)); sub.hasClient {
+		if f := textFrame(m.Type, m.Data); sub.hasClient {
 			s.hub.send(sub.client, f)
 		} else {
 			s.hub.broadcast(f)
