@@ -40,6 +40,10 @@ class Worker:
 
         self.comfyui.wait_until(f"the tab shows {pattern}", is_shown)
 
+    def assert_log_has(self, pattern):
+        """The line about a miss may follow its prompt's end."""
+        self.comfyui.wait_until(f"the log has {pattern}", lambda: re.search(pattern, self.read_log()))
+
     def configure(self, **fields):
         for comfyui in (self.comfyui, self.rig.alone):
             comfyui.request("/remembering", fields)
@@ -85,7 +89,7 @@ class DirectChild(Worker, unittest.TestCase):
 
     def test_a_history_has_all_messages(self):
         self.assertEqual([self.send("ChatSampler") for _ in range(3)], [False] * 3)
-        self.assertRegex(self.read_log(), "ComfyUI runs ChatSampler itself.*changes the variable remembering.HISTORY")
+        self.assert_log_has("ComfyUI runs ChatSampler itself.*changes the variable remembering.HISTORY")
         self.assert_tab_shows(r"ChatSampler[^']*changes the variable remembering.HISTORY")
 
     def test_the_tab_names_a_node_that_cannot_be_compared(self):
@@ -101,7 +105,7 @@ class DirectChild(Worker, unittest.TestCase):
         self.addCleanup(self.configure, axes=[16, 56, 56])
         self.configure(axes=[56, 56, 16])
         self.assertFalse(self.send("KSampler"))
-        self.assertIn("comfy.local_flux.AXES", self.read_log())
+        self.assert_log_has("comfy.local_flux.AXES")
 
     def test_a_node_continues_comfyuis_generators(self):
         for sampler in ("ContinuingSampler", "DrawingSampler"):
