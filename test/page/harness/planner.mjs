@@ -24,6 +24,7 @@ export async function figures(page) {
 
 /** Replaces the text of a field by keyboard, and waits for the answer. */
 export async function enter(page, label, text) {
+  await settle(page); // An answer that fills the field between the selection and the typing would stay before the text.
   await field(page, label).fill(text);
   await page.keyboard.press("Enter");
   await settle(page);
