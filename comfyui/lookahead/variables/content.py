@@ -19,7 +19,7 @@ import random
 import re
 import sys
 import types
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Any
 
 import folder_paths
@@ -205,9 +205,17 @@ class Content:
         if kind is types.FunctionType:
             is_of_pack = self._modules.is_pack_file(value.__code__.co_filename)
             return _list_function(value) if is_of_pack else [vars(value).get("__wrapped__")]
+        if _is_librarys_collection(kind) and not self._modules.is_pack_class(kind):
+            stores = {name: each for name, each in _read_attributes(value).items() if type(each) not in SCALARS}
+            return [stores]  # Its own numbers are only bookkeeping, such as a size that also counts models.
         bases = (base for base in kind.__mro__ if base.__module__ not in CONTAINER_MODULES)
         is_open = all(map(self._modules.is_pack_class, bases)) or _declares_fields(kind)
         return [_read_attributes(value)] if is_open and kind.__module__ != "builtins" else None
+
+
+def _is_librarys_collection(cls: type) -> bool:
+    """Returns whether a class outside the standard library derives from a collection's ABC, as cachetools' do."""
+    return Collection in cls.__mro__ and cls.__module__.partition(".")[0] not in sys.stdlib_module_names
 
 
 def _declares_fields(cls: type) -> bool:

@@ -3,6 +3,7 @@
 
 """The variables of a node, with one copy of a pack for the child and another for ComfyUI."""
 
+import collections
 import concurrent.futures
 import dataclasses
 import importlib.util
@@ -234,6 +235,15 @@ class Variables(unittest.TestCase):
         self.assertEqual(self.serve(), "")
         self.own.OPTIONS.gain = 2
         self.assertEqual(self.serve(), "other my_code.OPTIONS")
+
+    def test_the_entries_of_a_librarys_mapping_count(self):
+        self.load("CACHE = None\ndef run(self, text): return CACHE")
+        mapping = type("LRUCache", (collections.UserDict,), {"__module__": "cachetools"})
+        self.child.CACHE, self.own.CACHE = mapping(a=1), mapping(a=1, model=torch.nn.Identity())
+        self.own.CACHE.size = 2
+        self.assertEqual(self.serve(), "")
+        self.own.CACHE["a"] = 2
+        self.assertEqual(self.serve(), "other my_code.CACHE")
 
     def test_a_kept_model_is_outdated_once_its_file_has_changed(self):
         for name, source in (
