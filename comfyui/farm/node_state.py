@@ -5,6 +5,9 @@
 
 The farm must know that before a prompt runs, so this reads the packs' source and runs no node. Names are matched
 within one pack, whatever their module, which errs towards state. docs/reference/farm.md has the rule.
+
+lookahead/variables cannot decide this. It reports what one run has done, which suffices only because ComfyUI checks
+each run at its turn and repeats its assignments. Workers deliver their results without waiting for earlier prompts.
 """
 
 from __future__ import annotations
@@ -24,6 +27,8 @@ MUTATORS = frozenset(
     "add append appendleft clear discard extend insert pop popitem popleft put remove setdefault update".split()
 )
 CONTAINERS = frozenset("Counter OrderedDict Queue defaultdict deque dict list set".split())
+# The results of these functions change when they are used: caches of a function, iterators and random generators.
+STATE_MAKERS = frozenset("Generator Random RandomState cache cached count cycle default_rng iter lru_cache".split())
 LOG_NAME = re.compile(r"print|_?log(ger|ging|_.*)?")
 # Attributes of ComfyUI's server and of sys, which packs change to queue a prompt or to import a module.
 HOST_ATTRIBUTES = frozenset("client_id instance last_node_id modules number path prompt_queue".split())
@@ -48,6 +53,8 @@ class Usage:
     changed_names: set[str] = dataclasses.field(default_factory=set)
     changed_members: set[str] = dataclasses.field(default_factory=set)
     changed_contents: set[str] = dataclasses.field(default_factory=set)  # members that are changed in place
+    changed_defaults: set[str] = dataclasses.field(default_factory=set)  # parameters whose default value it changes
+    has_closure_state: bool = False  # An inner function changes one of its local variables.
     has_ui: bool = False  # It may return an output for ComfyUI's page.
     only_logs: bool = False  # It writes to a log, and returns nothing.
 
@@ -74,12 +81,31 @@ def _find_changed(node: ast.AST) -> list[str]:
     return []
 
 
+def _list_locals(function: ast.AST) -> set[str]:
+    """Returns the local variables of a function and of its inner functions."""
+    nodes = list(ast.walk(function))
+    local = {node.arg for node in nodes if isinstance(node, ast.arg)}
+    local |= {node.id for node in nodes if isinstance(node, ast.Name) and not isinstance(node.ctx, ast.Load)}
+    return local - {name for node in nodes if isinstance(node, ast.Global) for name in node.names}
+
+
+def _changes_enclosed(inner: ast.AST, enclosed: set[str]) -> bool:
+    """Returns whether an inner function changes itself or a variable of the enclosing function."""
+    outer = (enclosed | {getattr(inner, "name", "")}) - _list_locals(inner)
+    return any(isinstance(node, ast.Nonlocal) or outer & set(_find_changed(node)[:1]) for node in ast.walk(inner))
+
+
+def _list_defaults(arguments: ast.arguments) -> dict[str, ast.expr]:
+    positional = zip(reversed(arguments.posonlyargs + arguments.args), reversed(arguments.defaults), strict=False)
+    pairs = (*positional, *zip(arguments.kwonlyargs, arguments.kw_defaults, strict=True))
+    return {arg.arg: default for arg, default in pairs if default}
+
+
 def read_usage(function: ast.FunctionDef | ast.AsyncFunctionDef, modules: set[str]) -> Usage:
     """modules has the names of `import` statements, whose functions, such as os.remove, change no variable."""
     nodes = [node for statement in function.body for node in ast.walk(statement)]
-    local = {node.arg for node in ast.walk(function) if isinstance(node, ast.arg)}
-    local |= {node.id for node in nodes if isinstance(node, ast.Name) and not isinstance(node.ctx, ast.Load)}
-    local -= {name for node in nodes if isinstance(node, ast.Global) for name in node.names}
+    local = _list_locals(function)
+    mutable = {name for name, value in _list_defaults(function.args).items() if not isinstance(value, ast.Constant)}
     own = {"self", "cls", *(arg.arg for arg in function.args.args[:1] if arg.arg == "s")}
     aliases = {
         target.id: _split_chain(node.value)
@@ -98,12 +124,16 @@ def read_usage(function: ast.FunctionDef | ast.AsyncFunctionDef, modules: set[st
                 changed[:1] = aliases.get(changed[0]) or changed[:1]
             is_function = isinstance(node, ast.Call) and len(changed) == 1 and changed[0] in modules
             is_hosts = changed[-1] in HOST_ATTRIBUTES and not isinstance(node, ast.Name)
-            if changed[0] in own:
-                member = [name for name in changed[1:] if name != "__class__"][:1]
+            if changed[0] in own and not isinstance(node, ast.Name):
+                member = [name for name in changed[1:] if name != "__class__"][:1] or ["__dict__"]  # as by setattr
+                usage.members.update(member)
                 usage.changed_members.update(member)
                 usage.changed_contents.update(() if isinstance(node, ast.Attribute) else member)
+            elif changed[0] in mutable and not isinstance(node, ast.Name):
+                usage.changed_defaults.add(changed[0])
             elif changed[0] not in local and not is_function and not is_hosts:
                 usage.changed_names.add(changed[-1])
+        usage.has_closure_state |= isinstance(node, (ast.Lambda, *FUNCTIONS)) and _changes_enclosed(node, local)
         word = node.value if isinstance(node, ast.Constant) else getattr(node, "arg", getattr(node, "attr", None))
         usage.has_ui |= word in ("ui", "save_images")
     has_result = any(isinstance(node, (ast.Return, ast.Yield)) and node.value for node in nodes)
@@ -123,8 +153,7 @@ def _find_guard(test: ast.expr) -> str:
 def omit_branches(usage: Usage, optional: set[str]) -> tuple[Usage, set[str]]:
     """Returns a function's usage without the branches that need an optional parameter, and those parameters."""
     function, omitted = copy.deepcopy(usage.source[0]), set()
-    defaults = zip(reversed(function.args.args), reversed(function.args.defaults), strict=False)
-    absent = optional & {arg.arg for arg, default in defaults if ast.unparse(default) == "None"}
+    absent = optional & {name for name, value in _list_defaults(function.args).items() if ast.unparse(value) == "None"}
     absent -= {node.id for node in ast.walk(function) if isinstance(node, ast.Name) and _find_changed(node)}
     for node in ast.walk(function):
         if isinstance(node, ast.If) and _find_guard(node.test) in absent:
@@ -138,6 +167,19 @@ def _is_empty_container(value: ast.AST | None) -> bool:
         kind = "".join(_split_chain(value.func)[-1:])
         return kind in CONTAINERS and (kind not in ("dict", "list", "set") or not (value.args or value.keywords))
     return isinstance(value, ast.Dict) and not value.keys or isinstance(value, ast.List) and not value.elts
+
+
+def _name_callee(value: ast.expr) -> list[str]:
+    """Returns ["f"] for m.f, f() and f()(), and an empty list if an expression has no such name."""
+    return _name_callee(value.func) if isinstance(value, ast.Call) else _split_chain(value)[-1:]
+
+
+def _list_makers(node: ast.AST) -> Iterator[tuple[str, list[str]]]:
+    """Yields each name that a statement defines, with the functions, classes or decorators that make its value."""
+    if isinstance(node, FUNCTIONS):
+        yield node.name, [name for decorator in node.decorator_list for name in _name_callee(decorator)]
+    for name, value in _list_assignments(node):
+        yield name, [maker for call in ast.walk(value) if isinstance(call, ast.Call) for maker in _name_callee(call)]
 
 
 def _list_statements(parent: ast.AST) -> Iterator[ast.AST]:
@@ -158,7 +200,9 @@ class Pack:
         self.references: dict[str, set[str]] = collections.defaultdict(set)  # the names in a definition
         self.variables: set[str] = set()  # Code may change them after the import.
         self.class_variables: dict[str, set[str]] = collections.defaultdict(set)  # Methods may change them.
-        self.instances: dict[str, list[str]] = collections.defaultdict(list)  # the classes of global objects
+        # See _list_makers. They are by class and name, and the class of a global variable is "".
+        self._makers: dict[tuple[str, str], list[str]] = collections.defaultdict(list)
+        self._containers: dict[str, set[str]] = collections.defaultdict(set)  # a class's attributes that start empty
         self._affecting: set[str] = set()  # The other names only decide whether a message is logged again.
         for source in sources:
             with contextlib.suppress(SyntaxError, ValueError, RecursionError):  # Python cannot import it either.
@@ -183,7 +227,8 @@ class Pack:
                 self.references[name].update(n.id for n in ast.walk(value) if isinstance(n, ast.Name))
                 self.references[name].update(n.attr for n in ast.walk(value) if isinstance(n, ast.Attribute))
                 self.variables.update([name] if _is_empty_container(value) and name not in filled else ())
-                self.instances[name] += _split_chain(value.func)[-1:] if isinstance(value, ast.Call) else []
+            for name, makers in _list_makers(node):
+                self._makers["", name] += makers
 
     def _add_function(self, node: ast.FunctionDef | ast.AsyncFunctionDef, modules: set[str]) -> Usage:
         usage = read_usage(node, modules)
@@ -197,6 +242,12 @@ class Pack:
         attributes = {name for child in statements for name, _ in _list_assignments(child)}
         if any(_split_chain(base)[:1] in (["comfy"], ["nn"], ["torch"]) for base in node.bases):
             attributes.clear()  # The attributes of a model describe that model.
+        constructors = (child for child in statements if isinstance(child, FUNCTIONS) and child.name == "__init__")
+        for child in (*statements, *(each for constructor in constructors for each in _list_statements(constructor))):
+            for name, makers in _list_makers(child):
+                self._makers[node.name, name] += makers
+            for name, value in _list_assignments(child):
+                self._containers[node.name].update([name] if _is_empty_container(value) else ())
         for child in statements:
             if isinstance(child, FUNCTIONS):
                 usage = self._add_function(child, modules)
@@ -220,7 +271,7 @@ class Pack:
         """Returns the attributes that the classes' methods may change after the construction of an object."""
         found: set[str] = set()
         for name in classes:
-            found |= self.class_variables.get(name, set())
+            found |= self.class_variables.get(name, set()) | self._containers.get(name, set())
             found.update(*(use.changed_members for method, use in self.classes.get(name, ()) if method != "__init__"))
         return found
 
@@ -247,9 +298,17 @@ class Pack:
     def find_variable(self, classes: list[str], names: set[str], members: set[str]) -> str:
         """Returns a variable among the names and members whose value may outlast a prompt, or ""."""
         found = names & self.variables | members & self.list_changed_members(classes)
-        found.update(name for name in names if self.list_changed_members(self.instances.get(name, ())))
+        used = [("", name) for name in names] + [(each, name) for each in classes for name in members]
+        found.update(name for owner, name in used if any(map(self._makes_state, self._makers.get((owner, name), ()))))
         found.update(*(self.class_variables.get(name, ()) for name in names))
-        return min(found, default="")
+        usages = [use for name in names for use in self.functions.get(name, ())]
+        usages += [use for each in classes for method, use in self.classes.get(each, ()) if method in members]
+        return min(found.union(*(use.changed_defaults for use in usages)), default="")
+
+    def _makes_state(self, maker: str) -> bool:
+        """Returns whether the result of a function or a class may change when it is used."""
+        has_closure_state = any(use.has_closure_state for use in self.functions.get(maker, ()))
+        return maker in STATE_MAKERS or has_closure_state or bool(self.list_changed_members([maker]))
 
 
 def _list_assignments(node: ast.AST) -> Iterator[tuple[str, ast.expr]]:
@@ -257,6 +316,8 @@ def _list_assignments(node: ast.AST) -> Iterator[tuple[str, ast.expr]]:
         for target in node.targets if isinstance(node, ast.Assign) else [node.target]:
             if isinstance(target, ast.Name):
                 yield target.id, node.value
+            elif isinstance(target, ast.Attribute) and ast.unparse(target.value) == "self":
+                yield target.attr, node.value
             elif isinstance(target, ast.Tuple) and isinstance(node.value, ast.Tuple):
                 pairs = zip(target.elts, node.value.elts, strict=False)
                 yield from ((name.id, value) for name, value in pairs if isinstance(name, ast.Name))

@@ -24,7 +24,7 @@ from comfyui.farm import digests, node_state, routes
 from comfyui.host import input_copies
 
 PACK = """
-import itertools, os, sys
+import functools, itertools, os, random, sys
 CACHE, LOGGED, SIZES, STORE = {}, set(), {"small": 1}, {}
 total, numbers = 0, itertools.count()
 
@@ -40,6 +40,23 @@ class Database:
     def write(self, row): self.rows.append(row)
 database = Database()
 
+def make_counter():
+    value = 0
+    def advance():
+        nonlocal value
+        value += 1
+        return value
+    return advance
+def with_history(function):
+    calls = []
+    def wrapper(*args): return calls.append(args) or function(calls)
+    return wrapper
+def make_scaler(factor): return lambda sizes: sizes.append(factor)
+next_id, scale, dice = make_counter(), make_scaler(2), random.Random(0)
+@functools.lru_cache(maxsize=1)
+def find_session(): return []
+def push(values, value): values.append(value)
+
 class Node:
     FUNCTION = "run"
 class Plain(Node):
@@ -50,6 +67,9 @@ class Plain(Node):
         Database().write(1)
         os.remove("scratch")
         sys.path.insert(0, "lib")
+        scale(sizes)
+        cls = make_counter()
+        return cls()
 class Saver(Node):
     OUTPUT_NODE = True
     def run(self): return {"ui": {}}
@@ -75,6 +95,25 @@ class Iterating(Node):
     def run(self): return next(numbers)
 class Recorder(Node):
     def run(self): return database.write(1)
+class Enclosing(Node):
+    def run(self): return next_id()
+class Decorated(Node):
+    @with_history
+    def run(self): return ()
+class Memoised(Node):
+    def run(self): push(find_session(), 1)
+class Defaulting(Node):
+    def run(self, *, seen=[0]): seen[0] += 1
+class Drawing(Node):
+    def run(self): return dice.random()
+class Owning(Node):
+    def __init__(self): self.own = Database()
+    def run(self): return self.own.write(1)
+class Collecting(Node):
+    def __init__(self): self.frames = []
+    def run(self): return push(self.frames, 1)
+class Reflecting(Node):
+    def run(self): setattr(self, "runs", getattr(self, "runs", 0) + 1)
 class Silent(Node):
     OUTPUT_NODE = True
     def run(self): return ()
@@ -103,6 +142,14 @@ CAUSES = {
     "Aliased": "variable STORE",
     "Iterating": "variable numbers",
     "Recorder": "variable database",
+    "Enclosing": "variable next_id",
+    "Decorated": "variable run",
+    "Memoised": "variable find_session",
+    "Defaulting": "variable seen",
+    "Drawing": "variable dice",
+    "Owning": "variable own",
+    "Collecting": "variable frames",
+    "Reflecting": "variable __dict__",
     "Silent": "reports nothing",
     "Loader": "IS_CHANGED",
     "Batched": "variable CACHE",
