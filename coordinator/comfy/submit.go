@@ -137,7 +137,7 @@ func (s *Server) checkSubmission(ctx context.Context, files *fileFinder, sub sub
 		return c, nil, err
 	}
 	if none.Ambiguity != "" {
-		return nil, &refusal{Kind: "invalid_prompt", Message: "Cannot execute because the workers differ in a model file.", Details: none.Error()}, nil
+		return nil, &refusal{Kind: "invalid_prompt", Message: "Cannot execute because the workers differ in a model file or in a node's state.", Details: none.Error()}, nil
 	}
 	message := "Cannot execute because no worker has all of what the prompt needs."
 	if none.Reason != "" && len(none.Classes) == 0 {

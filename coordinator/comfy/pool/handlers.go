@@ -4,7 +4,6 @@
 package pool
 
 import (
-	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -30,7 +29,7 @@ type handlerCall struct {
 
 // RunHandlers implements comfy.HandlerRunner. One call is enough, unless it fails or the prompt is split.
 func (p *Pool) RunHandlers(ctx context.Context, pr *comfy.Prompt, request func() json.RawMessage) (all comfy.Handled, _ error) {
-	calls := p.planHandlerCalls(pr)
+	calls, names := p.planHandlerCalls(pr)
 	if len(calls) == 0 {
 		return all, nil
 	}
@@ -41,11 +40,11 @@ func (p *Pool) RunHandlers(ctx context.Context, pr *comfy.Prompt, request func()
 		if !slices.ContainsFunc(call.needed, func(pack string) bool { return !slices.Contains(done, pack) }) {
 			continue
 		}
-		one, err := call.worker.api.runHandlers(ctx, all.Request, slices.Concat(done, call.skip))
+		one, err := call.worker.api.runHandlers(ctx, all.Request, names.expand(slices.Concat(done, call.skip)))
 		if err == nil {
 			all.Request, all.Packs, all.Messages = one.Request, append(all.Packs, one.Packs...), append(all.Messages, one.Messages...)
-			done = slices.Concat(done, call.needed, one.Packs)
-		} else if !isRouteAbsent(err) {
+			done = names.expand(slices.Concat(done, call.needed, one.Packs))
+		} else if !isUndelivered(err) && !isRouteAbsent(err) {
 			for _, pack := range call.needed {
 				failures[pack] = fmt.Errorf("%w on worker %s: %w; send the prompt again", comfy.ErrHandlersUnavailable, call.worker.registration.Name, withoutURL(err))
 			}
@@ -62,15 +61,16 @@ func (p *Pool) RunHandlers(ctx context.Context, pr *comfy.Prompt, request func()
 	return all, nil
 }
 
-// isRouteAbsent reports whether a request has failed because the worker has ended, or lacks the route.
+// isRouteAbsent reports whether a request has failed because the worker lacks the route.
 func isRouteAbsent(err error) bool {
 	s, ok := errors.AsType[*statusError](err)
-	return isUndelivered(err) || ok && (s.status == http.StatusNotFound || s.status == http.StatusMethodNotAllowed)
+	return ok && (s.status == http.StatusNotFound || s.status == http.StatusMethodNotAllowed)
 }
 
-// planHandlerCalls returns a call for each connected worker that can run a handler of the prompt's packs. Workers
-// that can run the prompt come first.
-func (p *Pool) planHandlerCalls(pr *comfy.Prompt) (calls []handlerCall) {
+// planHandlerCalls returns a call for each connected worker that can run a handler of the prompt's packs. A handler
+// may have state too, so the order does not depend on the prompt's models: the packs' homes come first, and then the
+// workers by name. Only the workers of a prompt with assigned nodes precede them.
+func (p *Pool) planHandlerCalls(pr *comfy.Prompt) (calls []handlerCall, names packNames) {
 	d := &demand{Prompt: pr}
 	isValid := len(pr.Classes) > 0
 	if !isValid { // a handler may make it valid
@@ -81,20 +81,21 @@ func (p *Pool) planHandlerCalls(pr *comfy.Prompt) (calls []handlerCall) {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	names = p.unevenness().names
 	for _, w := range p.liveWorkersLocked() {
-		if needed := w.findHandlerPacks(d.Classes); len(needed) > 0 {
+		if needed := w.findHandlerPacks(d.Classes, names); len(needed) > 0 {
 			calls = append(calls, handlerCall{worker: w, needed: needed})
 		}
 	}
 	if len(calls) == 0 {
-		return nil
+		return nil, nil
 	}
 	var able []*worker
 	if isValid {
 		able = p.findStartingWorkers(pr)
 	}
 	if len(able) > 0 && !slices.ContainsFunc(able, (*worker).hasOwnPack) {
-		return nil // those would run the handlers again
+		return nil, nil // those would run the handlers again
 	}
 	for i := range calls {
 		call := &calls[i]
@@ -105,9 +106,12 @@ func (p *Pool) planHandlerCalls(pr *comfy.Prompt) (calls []handlerCall) {
 		}
 		call.needed = slices.DeleteFunc(call.needed, func(pack string) bool { return slices.Contains(call.skip, pack) })
 	}
-	isAble := func(c handlerCall) int { return oneIf(slices.Contains(able, c.worker)) }
-	slices.SortStableFunc(calls, func(a, b handlerCall) int { return cmp.Compare(isAble(b), isAble(a)) })
-	return calls
+	preference := func(c handlerCall) []int {
+		isHome := slices.ContainsFunc(c.needed, func(pack string) bool { return p.homeOf(pack) == c.worker.registration.Name })
+		return []int{oneIf(len(pr.Assigned) > 0 && slices.Contains(able, c.worker)), oneIf(isHome)}
+	}
+	slices.SortStableFunc(calls, func(a, b handlerCall) int { return slices.Compare(preference(b), preference(a)) })
+	return calls, names
 }
 
 // findStartingWorkers returns the connected workers on which a prompt can start, or else the absent ones. The lock is held.
@@ -122,7 +126,7 @@ func (p *Pool) findStartingWorkers(pr *comfy.Prompt) []*worker {
 
 // findHandlerPacks returns the packs of the classes that may have a handler which distorch's pack can run. A class
 // without a report counts. The pool's lock is held.
-func (w *worker) findHandlerPacks(classes []string) (packs []string) {
+func (w *worker) findHandlerPacks(classes []string, names packNames) (packs []string) {
 	if !w.hasOwnPack() {
 		return nil
 	}
@@ -131,7 +135,7 @@ func (w *worker) findHandlerPacks(classes []string) (packs []string) {
 		if hasReport && !report.HasPromptHandler {
 			continue
 		}
-		if pack := w.packOf(name); pack != "" && pack != modelStatePack && !slices.Contains(packs, pack) {
+		if pack := names.translate(w.packOf(name)); pack != "" && pack != modelStatePack && !slices.Contains(packs, pack) {
 			packs = append(packs, pack)
 		}
 	}

@@ -30,7 +30,9 @@ type seedPack struct {
 }
 
 // startSeedPack starts a worker whose handlers' route answers with the given status.
-func startSeedPack(t *testing.T, status int) *seedPack {
+func startSeedPack(t *testing.T, status int) *seedPack { return startSeedPackIn(t, status, "Pack") }
+
+func startSeedPackIn(t *testing.T, status int, folder string) *seedPack {
 	s := &seedPack{}
 	keep := func(into *[]string, r *http.Request) []byte {
 		body, _ := io.ReadAll(r.Body)
@@ -49,7 +51,8 @@ func startSeedPack(t *testing.T, status int) *seedPack {
 			before, rest, _ := strings.Cut(string(request), `"value":"`)
 			value, after, _ := strings.Cut(rest, `"`)
 			w.WriteHeader(status)
-			fmt.Fprintf(w, `{"request": %s"value":"%s+"%s, "packs": ["pack"], "messages": [{"type": "seed", "data": "%[2]s+"}]}`, before, value, after)
+			fmt.Fprintf(w, `{"request": %s"value":"%s+"%s, "packs": [%q], "messages": [{"type": "seed", "data": "%[2]s+"}]}`,
+				before, value, after, strings.ToLower(folder))
 		},
 	})
 	routes := cfg.Intercept
@@ -61,7 +64,7 @@ func startSeedPack(t *testing.T, status int) *seedPack {
 			next.ServeHTTP(w, r)
 		}))
 	}
-	s.Worker = scripted(t, cfg)
+	s.Worker = scripted(t, inFolder(cfg, folder))
 	return s
 }
 
@@ -136,14 +139,16 @@ func TestHandlersRunOnlyWhereTheyAreNeeded(t *testing.T) {
 	p.homes["pack"] = home{Worker: "b"}
 	p.mu.Unlock()
 	invalid := &comfy.Prompt{Graph: classPrompt(t, "SaveCount", "").Graph}
-	for pr, want := range map[*comfy.Prompt]int{prompted(t, "p", basic): 0, classPrompt(t, "SaveLoaded", ""): 0, classPrompt(t, "SaveCount", ""): 1, invalid: 1} {
+	for pr, want := range map[*comfy.Prompt]int{
+		prompted(t, "p", basic): 0, classPrompt(t, "SaveLoaded", ""): 0, classPrompt(t, "SaveCount", ""): 1, classPrompt(t, "SavePlain", ""): 1, invalid: 1,
+	} {
 		handled, err := p.RunHandlers(t.Context(), pr, func() json.RawMessage { return []byte(seedRequest("SaveCount", "7")) })
 		if err != nil || len(handled.Packs) != want {
 			t.Errorf("%s: the handlers of %q have run (%v)", pr.Graph, handled.Packs, err)
 		}
 	}
 	onA, _ := a.bodies()
-	if onHome, _ := b.bodies(); len(onA) != 0 || len(onHome) != 2 {
+	if onHome, _ := b.bodies(); len(onA) != 0 || len(onHome) != 3 {
 		t.Errorf("%d calls on the home, and %d on the other worker", len(onHome), len(onA))
 	}
 }

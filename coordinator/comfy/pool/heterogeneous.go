@@ -26,6 +26,7 @@ type unevenness struct {
 	models map[string][]string   // see findDifferingModels
 	state  map[string]classState // see findStatefulClasses
 	packs  map[workerPack]bool
+	names  packNames
 }
 
 // peers returns the workers that have described their classes, by name. It includes disconnected and remembered ones.
@@ -51,7 +52,8 @@ func (p *Pool) unevenness() *unevenness {
 	}
 	u := unevenness{offer: p.stale, peers: p.peers(), classes: map[string]bool{}}
 	u.models = findDifferingModels(p.liveWorkersLocked())
-	u.state, u.packs = findStatefulClasses(u.peers), listPacks(u.peers)
+	u.names = p.unifyPackNames(u.peers)
+	u.state, u.packs = findStatefulClasses(u.peers, u.names), listPacks(u.peers, u.names)
 	first := map[string]class{}
 	for _, w := range u.peers {
 		u.embeddings = u.embeddings || !maps.Equal(w.inventory.spellings, u.peers[0].inventory.spellings)

@@ -42,11 +42,11 @@ type home struct {
 type workerPack struct{ worker, pack string }
 
 // listPacks returns the packs of each worker. The pool's lock is held.
-func listPacks(workers []*worker) map[workerPack]bool {
+func listPacks(workers []*worker, names packNames) map[workerPack]bool {
 	packs := map[workerPack]bool{}
 	for _, w := range workers {
 		for name := range w.classes {
-			packs[workerPack{w.registration.Name, w.packOf(name)}] = true
+			packs[workerPack{w.registration.Name, names.translate(w.packOf(name))}] = true
 		}
 	}
 	return packs

@@ -62,7 +62,7 @@ func (a api) modelDigests(ctx context.Context, names []string) (digests map[stri
 	ctx, cancel := context.WithTimeout(ctx, submitTimeout)
 	defer cancel()
 	raw, err := a.read(ctx, http.MethodPost, "/api/distorch/model-digests", nil, names, maxResponseBytes)
-	if s, ok := errors.AsType[*statusError](err); ok && (s.status == http.StatusNotFound || s.status == http.StatusMethodNotAllowed) {
+	if isRouteAbsent(err) {
 		return nil, false, nil
 	}
 	if err != nil {

@@ -52,7 +52,7 @@ type statefulNode struct {
 	classState
 }
 
-// packOf returns the name of the node pack that a class of the worker belongs to. It is empty for classes that are
+// packOf returns the worker's name of the node pack that a class belongs to. It is empty for classes that are
 // known to have no state. The pool's lock is held.
 func (w *worker) packOf(className string) string {
 	c := w.classes[className]
@@ -68,11 +68,11 @@ func (w *worker) packOf(className string) string {
 
 // findStatefulClasses returns the classes that may have state. A class without any worker's report counts. The pool's
 // lock is held.
-func findStatefulClasses(workers []*worker) map[string]classState {
+func findStatefulClasses(workers []*worker, names packNames) map[string]classState {
 	found, isReported := map[string]classState{}, map[string]bool{}
 	for _, w := range workers {
 		for name := range w.classes {
-			pack := w.packOf(name)
+			pack := names.translate(w.packOf(name))
 			report, hasReport := w.stateReports[name]
 			earlier, isFound := found[name]
 			switch {

@@ -247,7 +247,7 @@ func (r *run) post(ctx context.Context, g graph) (nodeErrors, error) {
 	p := r.pool
 	p.mu.Lock()
 	r.session, r.postedIn, r.sent = r.worker.session, r.worker.session, g
-	classes := r.worker.classes
+	classes, handled := r.worker.classes, p.unevenness().names.expand(r.prompt.Handled)
 	p.mu.Unlock()
 	extra := extraDataFor(g, classes, r.prompt.ExtraData).With(submissionKey, quote(r.promptID()))
 	body := struct {
@@ -259,7 +259,7 @@ func (r *run) post(ctx context.Context, g graph) (nodeErrors, error) {
 		Handled   []string        `json:"distorch_handled,omitempty"`
 		// Metadata is empty, so that the worker derives none. The endpoint adds the client's to all frames.
 		Metadata struct{} `json:"workflow_metadata"`
-	}{Prompt: g.encode(), ClientID: r.client, PromptID: r.promptID(), ExtraData: extra.JSON(), Targets: r.prompt.Outputs, Handled: r.prompt.Handled}
+	}{Prompt: g.encode(), ClientID: r.client, PromptID: r.promptID(), ExtraData: extra.JSON(), Targets: r.prompt.Outputs, Handled: handled}
 	ctx, cancel := context.WithTimeout(ctx, submitTimeout)
 	defer cancel()
 	return r.api.prompt(ctx, body)
