@@ -63,7 +63,7 @@ func (pl *planner) forgetWorkers() { pl.demand.views = map[*worker]*promptView{}
 func (pl *planner) missing(w *worker, id string) []string {
 	d := *pl.demand
 	d.node = id
-	d.Prompt = &comfy.Prompt{Classes: []string{pl.graph.nodes[id].class}, Choices: pl.choices[id]}
+	d.Prompt = &comfy.Prompt{Classes: []string{pl.graph.nodes[id].class}, Choices: pl.choices[id], Handled: d.Handled}
 	return pl.pool.missing(w, &d)
 }
 

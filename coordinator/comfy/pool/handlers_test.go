@@ -177,3 +177,12 @@ func TestFailedHandlersAreNotSkipped(t *testing.T) {
 		})
 	}
 }
+
+func TestHandledPromptNeverRunsWithoutTheNodePack(t *testing.T) {
+	p := started(t, Config{}, scripted(t, withPackClasses(nil)), scripted(t, withPackClasses(nil)))
+	pr := prompted(t, "p", basic)
+	pr.Handled = []string{"pack"}
+	if got, err := candidateNames(p, pr); err == nil || !strings.Contains(err.Error(), lackedHandlerControl) {
+		t.Errorf("the candidates are %q (%v)", got, err)
+	}
+}
