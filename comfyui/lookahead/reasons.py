@@ -67,6 +67,10 @@ class Reason(enum.Enum):
     PARTIAL = "{obstacle}"
     MISPREDICTED = "earlier jobs of this workflow differed from their prompts"
     PREPARES_NEXT = "the other GPUs prepare the next image instead"
+    ONLY_AGENT = (
+        "only distorch's agent could compute it on {place} ({cause}), and would round differently. "
+        "To accept that, choose that GPU in the menu Route"
+    )
     UNTRIED_NODE = "{node} must first run once in the background, to show that it has no side effects"
     GROUP_UNCHECKED = (
         "no result of {name} has been compared on all GPUs together yet, which needs a video on this GPU first. "
@@ -76,7 +80,7 @@ class Reason(enum.Enum):
         "no result of {name} can be compared on all GPUs together, because {cause}. All together would skip that check"
     )
     GROUP_MISMATCH = "the result of {name} on all GPUs together {error}, which rounding does not explain"
-    COMFYUI_UNTIMED = "this GPU is timed alone before all GPUs share an image"
+    COMFYUI_UNTIMED = "this GPU is timed alone before all GPUs share a video"
 
     # These say why a prompt has its route.
     CHOSEN_IN_TAB = "you chose that in the tab"
@@ -94,7 +98,7 @@ class Reason(enum.Enum):
     NO_OTHER_GPU = "no other GPU is ready"
     NO_ANSWER = "no other GPU answers"
     NO_ESTIMATES = "the GPUs have no forecast for this workflow yet, so its first prompt measures them"
-    NO_GAIN = "neither another GPU nor all GPUs together would make one image clearly faster"
+    NO_GAIN = "no other route would make one image clearly faster"
     SMALL_GAIN = "{place} would save less than a second"
     SERVES_QUEUE = "the other GPUs sample the prompts that wait"
     MUST_COPY = "{place} would first have to copy the models"
@@ -220,7 +224,7 @@ class Reason(enum.Enum):
     DIFFERS_FROM_CHOICE = "this image may differ from those of {gpu}, because {cause}"
     FOREIGN_ORIGIN = "this image may differ from the saved one, which was made on a GPU outside this household"
     ORIGIN_REFUSED = DIFFERS + ", because {cause}"
-    ORIGIN_HAS_AGENT = DIFFERS + ": distorch's agent now computes there, because {cause}"
+    ORIGIN_HAS_AGENT = DIFFERS + ": ComfyUI's own code cannot compute it on {place} now, because {cause}"
     SEVERAL_ORIGINS = DIFFERS + ", whose samplers ran on different GPUs"
     ORIGIN_ABSENT = DIFFERS_FROM + ": {cause}"
     ORIGIN_WAS_FALLBACK = DIFFERS_FROM + " after another GPU had failed"

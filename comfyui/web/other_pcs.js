@@ -253,7 +253,7 @@ app.registerExtension({
       defaultValue: false,
       sortOrder: 2,
       tooltip:
-        "With Use my other GPUs, a single prompt runs on a faster GPU, or on all GPUs together, if it gains clearly. If you turn this off, the route Automatic keeps it on this GPU, unless it cannot run here.",
+        "With Use my other GPUs, a single prompt runs on a faster GPU, or shares its steps with other GPUs, if it gains clearly. If you turn this off, the route Automatic keeps it on this GPU, unless it cannot run here.",
     },
     {
       id: DIVIDE_VIDEOS,

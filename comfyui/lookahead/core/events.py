@@ -19,7 +19,7 @@ from .placement.workflows import Demand, Models
 from .queued import Held, Queued
 from .retries.failures import Failure
 from .retries.versions import GuestVersion
-from .timing.estimates import Estimates, Subject, Work
+from .timing.estimates import Estimates, Subject
 from .timing.times import StoredTimes
 from .workers.job import ClusterFault, Job
 
@@ -478,10 +478,10 @@ class MemoryExhausted(Event):
 
 
 @dataclass(frozen=True)
-class WorkCounted(Event):
+class ForwardsCounted(Event):
     """ComfyUI has computed the running prompt with its own models, and has counted their calls."""
 
-    work: Work
+    per_step: int  # The rows of all model calls of a step: conditions, images and context windows.
 
 
 @dataclass(frozen=True)

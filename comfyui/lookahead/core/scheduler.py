@@ -77,7 +77,7 @@ TURN_HANDLERS: dict[type[events.Event], Callable[[State, Running, Any], None]] =
     events.SharingEnded: partners.end,
     events.SamplingEnded: route_learning.note_sampling,
     events.MemoryExhausted: route_rescue.rescue,
-    events.WorkCounted: route_learning.record_work,
+    events.ForwardsCounted: route_learning.record_forwards,
     events.AnswerMissing: turn_events.decide_wait,
     events.ForwardDiffered: turn_events.decide_after_miss,
     events.CallMissed: turn_events.note_missed_call,

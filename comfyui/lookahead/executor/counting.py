@@ -1,9 +1,9 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Counts the work of a prompt that several GPUs could divide, while ComfyUI computes it with its own models.
+"""Counts the forwards of a prompt that several GPUs could divide, while ComfyUI computes it with its own models.
 
-It only reads the arguments of three of ComfyUI's functions. Its wrappers are in no model's options, so no key changes.
+It only reads the arguments of two of ComfyUI's functions. Its wrappers are in no model's options, so no key changes.
 """
 
 from __future__ import annotations
@@ -12,21 +12,16 @@ import collections
 import contextlib
 import contextvars
 import functools
-import inspect
 import logging
-import math
-import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
 from comfy.patcher_extension import WrappersMP
 
-from ... import boundary
-from ...deferred import batches, loops, prefetch
+from ...deferred import batches
 from ...host import provenance
 from ...recording.overrides import override
 from ...sampling import batching, known_code, rows
-from ..core.timing.estimates import Work
 
 log = logging.getLogger("distorch")
 
@@ -36,39 +31,24 @@ _COUNTER: contextvars.ContextVar[Counter | None] = contextvars.ContextVar("disto
 class Counter:
     """Counts one prompt. Only ComfyUI's execution thread uses it."""
 
-    def __init__(self, clock: Callable[[], float] = time.perf_counter) -> None:
+    def __init__(self) -> None:
         _install()
-        self._clock = clock
         self._forwards: collections.Counter[int] = collections.Counter()  # By the number that ran side by side.
         self._windows: list[int] = []  # The forwards of each context window of the running step.
-        self._loops: list[tuple[int, float]] = []  # The tiles and seconds of each loop of the running node.
-        self._tiles = 1
-        self._tile_seconds = 0.0
-        self._longest_seconds = 0.0
 
     @contextlib.contextmanager
-    def counting(self, class_type: str) -> Iterator[None]:
-        """Surrounds a node. The cluster overlaps the loops of some nodes, and runs those of others one by one."""
-        self._loops = []
+    def counting(self) -> Iterator[None]:
+        """Surrounds a node."""
         token = _COUNTER.set(self)
         try:
             yield
         finally:
             _COUNTER.reset(token)
-        if class_type in loops.LIST_NODES:
-            self._loops = [(sum(tiles for tiles, _ in self._loops), sum(seconds for _, seconds in self._loops))]
-        for tiles, seconds in self._loops:
-            if tiles > 1:
-                self._tile_seconds += seconds
-                if seconds >= self._longest_seconds:
-                    self._longest_seconds = seconds
-                    self._tiles = tiles
 
-    def describe(self) -> Work | None:
-        """Returns None if no sampler has run. If the steps differ, it describes those with most of the forwards."""
-        if not self._forwards:
-            return None
-        return Work(self._forwards.most_common(1)[0][0], self._tiles, self._tile_seconds)
+    @property
+    def forwards_per_step(self) -> int:
+        """It is 0 if no sampler has run. If the steps differ, it describes those with most of the forwards."""
+        return self._forwards.most_common(1)[0][0] if self._forwards else 0
 
     def count_step(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self._windows = []
@@ -85,18 +65,6 @@ class Counter:
             self._windows.append(_count_forwards(*args, **kwargs))
         return original(*args, **kwargs)
 
-    def count_loop(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        start = self._clock()
-        result = original(*args, **kwargs)
-        with _ignoring_errors():
-            bound = inspect.signature(original).bind(*args, **kwargs)
-            bound.apply_defaults()
-            given = bound.arguments
-            if known_code.is_comfyui_code(given["function"]) and not prefetch.is_rehearsing():
-                tiles = _count_tiles(given["samples"].shape, given["tile"], given["overlap"])
-                self._loops.append((tiles, self._clock() - start))
-        return result
-
 
 @contextlib.contextmanager
 def _ignoring_errors() -> Iterator[None]:
@@ -104,7 +72,7 @@ def _ignoring_errors() -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        log.debug("distorch: cannot count the work of a call: %r", error)
+        log.debug("distorch: cannot count the forwards of a call: %r", error)
 
 
 def _count_forwards(model: Any, conds: list[Any], x_in: Any, timestep: Any, model_options: batching.Options) -> int:
@@ -127,13 +95,6 @@ def _may_overlap_windows(options: batching.Options) -> bool:
     return all(provenance.find_origin(getattr(each, "__func__", each)) == provenance.DISTORCH for each in functions)
 
 
-def _count_tiles(shape: Any, tile: Any, overlap: Any) -> int:
-    """Returns the number of calls that comfy.utils.tiled_scale_multidim makes."""
-    overlaps = overlap if isinstance(overlap, (list, tuple)) else [overlap] * len(tile)
-    axes = [(size - shared, side - shared) for size, side, shared in zip(shape[2:], tile, overlaps) if size > side]
-    return int(shape[0] * math.prod(math.ceil(length / stride) for length, stride in axes))
-
-
 def _is_counting() -> bool:
     return _COUNTER.get() is not None
 
@@ -146,6 +107,3 @@ def _call_counter(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> A
 def _install() -> None:
     for name, method in (("calc_cond_batch", Counter.count_step), ("_calc_cond_batch_outer", Counter.count_window)):
         override("comfy.samplers", name, _is_counting, functools.partial(_call_counter, method))
-    if boundary.is_on(boundary.Feature.TILES):
-        count_loop = functools.partial(_call_counter, Counter.count_loop)
-        override("comfy.utils", "tiled_scale_multidim", _is_counting, count_loop)

@@ -169,9 +169,9 @@ class Turn(progress.ProgressHandler):
 
     def finish(self) -> None:
         """Is called when all nodes of the prompt have succeeded, before ComfyUI reports that."""
-        if self._counter is not None and self._rescue.route is None and (work := self._counter.describe()):
-            log.debug("distorch: this prompt has made %s", work)
-            self._dispatcher.post(events.WorkCounted(work))
+        if self._counter is not None and self._rescue.route is None and (forwards := self._counter.forwards_per_step):
+            log.debug("distorch: this prompt has made %d forwards per step", forwards)
+            self._dispatcher.post(events.ForwardsCounted(forwards))
         if self._reference is not None and self._rescue.route is None:
             self._reference.finish(self._computed, self._find_local)
 
@@ -387,8 +387,7 @@ class Turn(progress.ProgressHandler):
 
     async def _compute(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
         call = functools.partial(self._adopt_or_call, node, call)
-        name = self._item.prompt.get(node, {}).get("class_type", "")
-        counted = self._counter.counting(name) if self._counter else contextlib.nullcontext()
+        counted = self._counter.counting() if self._counter else contextlib.nullcontext()
         with call_cache.handling(self._find_handler(node)), counted:
             if self._fallback is None:
                 return await call(instance, inputs)

@@ -1,10 +1,9 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The forwards and tiles that several GPUs can divide: the planner's guess, and the count in ComfyUI."""
+"""The forwards that several GPUs can divide: the planner's guess, and the count in ComfyUI."""
 
 import functools
-import itertools
 import unittest
 from unittest import mock
 
@@ -17,7 +16,6 @@ from prompts import node, plan_of, pure, sampler, unchanged
 
 from comfyui.forwards import call_cache
 from comfyui.host import provenance
-from comfyui.lookahead.core.timing.estimates import Work
 from comfyui.lookahead.executor import counting
 
 CLASSES = {
@@ -80,20 +78,15 @@ class Guesses(unittest.TestCase):
             self.assertEqual(self.guess(settings, windows=windows, latent=latent), expected)
 
 
-def scale_tiled(samples, function, tile=(64, 64), overlap=8):
-    """Has the signature of ComfyUI's loop."""
-    return samples
-
-
 class Counts(unittest.TestCase):
     def setUp(self):
         self.enterContext(mock.patch.object(comfy.samplers, "_calc_cond_batch", lambda _, conds, x, *rest: [x] * 3))
-        self.counter = counting.Counter(itertools.count().__next__)
+        self.counter = counting.Counter()
 
     def step(self, conditions, images, windows=None, **inner):
         conds = [[{"model_conds": {}}]] * conditions + [None]
         arguments = (None, conds, torch.zeros(images, 32), None, {"transformer_options": inner})
-        with self.counter.counting("KSampler"):
+        with self.counter.counting():
             if windows is None:
                 comfy.samplers.calc_cond_batch(*arguments)
             else:
@@ -102,15 +95,15 @@ class Counts(unittest.TestCase):
                 self.counter.count_step(execute, *arguments)
 
     def test_steps_are_counted_apart_and_the_main_kind_decides(self):
-        self.assertIsNone(self.counter.describe())
+        self.assertEqual(self.counter.forwards_per_step, 0)
         for _ in range(3):  # Skip-layer guidance adds a call after each step's own.
             self.step(2, 3)
             self.step(1, 3)
-        self.assertEqual(self.counter.describe(), Work(6))
+        self.assertEqual(self.counter.forwards_per_step, 6)
 
     def test_a_patch_inside_the_model_keeps_the_rows_together(self):
         self.step(2, 3, patches={"attn1_patch": [print]})
-        self.assertEqual(self.counter.describe(), Work(1))
+        self.assertEqual(self.counter.forwards_per_step, 1)
 
     def test_windows_count_unless_a_wrapper_would_see_their_rehearsal(self):
         for wrapper, expected in ((context_windows.add_window, 2), (call_cache.Call.run, 6)):
@@ -118,20 +111,11 @@ class Counts(unittest.TestCase):
             self.enterContext(mock.patch.object(comfy.samplers, "wrapped", lambda function, *_: function))
             self.counter = counting.Counter()
             self.step(2, 1, context_windows.IndexListContextHandler(), wrappers=wrappers)
-            self.assertEqual(self.counter.describe(), Work(expected))
-
-    def test_only_some_nodes_overlap_their_loops(self):
-        self.step(1, 1)
-        for name, sides in (("VAEDecodeTiled", (120, 121)), ("OtherDetailer", (64, 120)), ("VAEDecode", (64,))):
-            with self.counter.counting(name):
-                for side in sides:
-                    self.counter.count_loop(scale_tiled, torch.zeros(1, 1, side, side), context_windows.add_window)
-        self.assertEqual(self.counter.describe(), Work(1, tiles=4 + 9, tile_seconds=3))
+            self.assertEqual(self.counter.forwards_per_step, expected)
 
     def test_unknown_arguments_fail_no_node_and_the_wrappers_are_not_foreign(self):
-        with self.counter.counting("KSampler"):
+        with self.counter.counting():
             self.assertEqual(self.counter.count_window(str, 1), "1")
             self.assertEqual(self.counter.count_step(str, 1), "1")
-            self.assertEqual(self.counter.count_loop(str, 1), "1")
-        self.assertIsNone(self.counter.describe())
+        self.assertEqual(self.counter.forwards_per_step, 0)
         self.assertFalse(provenance.is_foreign(comfy.samplers.calc_cond_batch))

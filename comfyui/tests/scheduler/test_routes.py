@@ -17,13 +17,13 @@ from scripted import KERNEL_ERROR, STEPS, Script, make_gpu
 from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.gpus import Household
 from comfyui.lookahead.core.options import Settings
-from comfyui.lookahead.core.placement import origins, routing
+from comfyui.lookahead.core.placement import origins
 from comfyui.lookahead.core.placement.origins import Origin, StoredOrigins
-from comfyui.lookahead.core.placement.routes import Engine
+from comfyui.lookahead.core.placement.routes import Cause, Engine
 from comfyui.lookahead.core.queued import Held
 from comfyui.lookahead.core.retries.failures import Failure
 from comfyui.lookahead.core.timing import forecast
-from comfyui.lookahead.core.timing.estimates import TOGETHER, Estimate, Estimates, Work
+from comfyui.lookahead.core.timing.estimates import TOGETHER, Estimate, Estimates
 from comfyui.lookahead.core.timing.forecast import HERE
 from comfyui.lookahead.core.timing.times import Key, StoredTimes
 from comfyui.lookahead.core.workers.job import Purpose
@@ -137,7 +137,31 @@ class Routes(Script):
         return self.read_tab()["route"]["next"]
 
 
+class SplitModels(Routes):
+    """Automatic gives an image to the agents only if ComfyUI cannot compute it."""
+
+    def test_a_faster_agent_gets_no_image_and_the_tab_names_the_choice(self):
+        self.expect_times(26, 4, 3)
+        self.assertEqual(self.run_images(3), [HERE] * 3)
+        self.assertRegex(self.preview()["reason"], "^Only distorch's agent .* on attic .* choose that GPU in the menu")
+        self.enqueue(self.prompts(3))
+        self.assertEqual(self.reach_turn().place, HERE)
+
+    def test_faster_agents_together_get_no_image_and_their_time_is_not_shown(self):
+        self.restore_local_time()
+        self.expect_times(8, 9, 2)
+        self.assertEqual(self.run_images(3), [HERE] * 3)
+        self.assertEqual([row["label"] for row in self.preview()["times"]], ["On this GPU", "On attic"])
+
+    def test_a_worker_gets_an_image_that_does_not_fit_before_a_faster_agent(self):
+        self.household = Household((*self.household.gpus, make_gpu("loft", accepts_guests=True)))
+        self.estimates = Estimates({HERE: Estimate(0, obstacle="too large"), ATTIC: Estimate(4), "loft": Estimate(90)})
+        self.assertEqual(self.preview()["gpu"], "loft")
+
+
 class Speed(Routes):
+    GPU_FIELDS = {"accepts_guests": True}
+
     def test_a_laptop_never_computes_a_step_even_after_a_restart(self):
         self.expect_times(26, 4)
         self.assertEqual(self.run_images(3), [ATTIC] * 3)
@@ -163,36 +187,11 @@ class Speed(Routes):
         self.assertEqual(self.run_image(), HERE)
         self.assertTrue(self.ask(question, actions.RouteChosen).is_final)
 
-    def test_the_tab_shows_the_route_and_both_times_before_run(self):
-        self.expect_times(24, 3.5)
-        shown = self.preview()
-        self.assertEqual((shown["route"], shown["headline"], shown["is_preview"]), ("elsewhere", "Runs on attic", True))
-        expected = [("On attic", 3.5, False), ("On this GPU", 24, False)]
-        self.assertEqual([tuple(row.values()) for row in shown["times"]], expected)
-        self.assertEqual(self.list_sent(), [], "a preview starts no job")
-        self.seconds[ATTIC] = 4
-        self.run_images(2)
-        self.assertEqual(self.preview()["times"][0], {"label": "On attic", "seconds": 4, "is_measured": True})
-
     def test_a_slower_gpu_gets_no_single_image_and_the_tab_says_why(self):
         self.expect_times(4, 20, 4)
         self.assertEqual(self.run_images(3), [HERE] * 3)
         self.assertIn("clearly faster", self.preview()["reason"])
         self.assertIn("clearly faster", self.read_tab()["records"][-1]["reason"])
-
-    def test_comfyui_is_timed_before_the_gpus_share_an_image(self):
-        self.expect_times(8, 8, 4)
-        self.assertIn("timed alone", self.preview()["reason"])
-        self.assertEqual(self.run_images(2), [HERE, TOGETHER])
-
-    def test_only_two_measurements_give_a_ratio(self):
-        self.expect_times(24, 4)
-        self.configure(route="here")
-        self.run_images(2)
-        self.configure()
-        self.assertEqual(self.preview()["reason"], "attic is expected to be faster.")
-        self.run_images(2)
-        self.assertEqual(self.preview()["reason"], "attic is about 6.0 times as fast.")
 
     def test_the_tab_and_the_queue_expect_the_same_time_after_a_change_of_model(self):
         self.run_image()
@@ -201,27 +200,6 @@ class Speed(Routes):
         self.run_image(**OTHER_MODEL)
         shown = self.read_tab()["route"]["next"]["times"][1]["seconds"]
         self.assertEqual((round(shown), round(self.state.forecast.seconds(self.state.latest.plan, ATTIC))), (80, 80))
-
-    def test_a_gpu_that_computes_nothing_is_not_named_and_no_shared_time_is_stored(self):
-        self.restore_local_time()
-        self.expect_times(8, 8, 4)
-        for _ in range(3):
-            self.assertEqual(self.reach_turn().place, TOGETHER)
-            self.post(events.StepMade("sampler", 1, 4, gpus=["den"]))
-            self.assertEqual(list(self.read_tab()["activities"]), [HERE])
-            self.finish()
-            self.assertEqual(self.history["samplers"]["sampler"]["gpus"], ["this GPU"])
-        self.assertNotIn(TOGETHER, [key.gpu for key in self.state.forecast.times.export().values])
-        self.assertIn("only this GPU computed", self.preview()["reason"])
-
-    def test_an_agent_is_cold_again_after_its_idle_timeout(self):
-        self.estimates = estimate(8, Estimate(2, load_seconds=12))
-        self.seconds[ATTIC] = 2
-        for _ in range(2):
-            self.assertEqual(self.run_image(), HERE)
-            self.finish_idle_job()
-            self.assertEqual(self.run_image(), ATTIC)
-            self.wait(601)
 
     def test_a_small_gain_moves_nothing(self):
         for times in ((10, 8.5, 8), (1.5, 0.6, 0.6)):
@@ -251,53 +229,6 @@ class Speed(Routes):
         self.seconds = {HERE: 8, ATTIC: 12}
         self.assertEqual(self.run_images(6), [ATTIC] + [HERE] * 5)
 
-    def test_a_gpu_that_is_slower_than_estimated_lowers_the_gain_of_all_together(self):
-        self.estimates = estimate(8, 4, 8 / 3)
-        for choice in ("here", "attic"):
-            self.configure(route=choice)
-            self.run_images(3)
-        self.configure(route="automatic")
-        self.wait(10)  # Images without a pause count as Run (Instant).
-        shown = self.preview()
-        self.assertEqual(shown["route"], "together")
-        self.assertAlmostEqual(shown["times"][0]["seconds"], 4, delta=0.1)
-
-    def test_all_gpus_together_lose_a_workflow_after_two_slow_images(self):
-        self.restore_local_time()
-        self.estimates = estimate(8, 8, 3)
-        self.seconds[TOGETHER] = 9
-        self.assertEqual(self.run_images(6), [TOGETHER] * 2 + [HERE] * 4)
-        self.assertIn("slower than expected", self.read_tab()["returned"][0])
-        self.restart()
-        self.tick()
-        self.assertEqual(self.run_image(), HERE)
-
-    def test_prompts_that_always_load_their_models_correct_a_forecast_too(self):
-        self.restore_local_time()
-        self.restore_local_time(**OTHER_MODEL)
-        self.estimates = estimate(30, 30, 16)
-        self.seconds = {HERE: 30, ATTIC: 30, TOGETHER: 48}
-        places = [self.run_image(**changes) for _ in range(4) for changes in ({}, OTHER_MODEL)]
-        self.assertEqual(places[4:], [HERE] * 4)
-
-    def test_sharing_ends_if_every_other_image_loses_more_than_the_rest_gain(self):
-        self.restore_local_time()
-        self.expect_times(11, 11, 7)
-        places = []
-        for seconds in (7, 25, 7, 25):
-            self.seconds[TOGETHER] = seconds
-            places.append(self.run_image())
-        self.assertEqual(places, [TOGETHER, TOGETHER, HERE, HERE])
-
-    def test_one_slow_shared_image_does_not_raise_the_claimed_gain(self):
-        self.estimates = estimate(2, 2, 1)
-        self.seconds[TOGETHER] = 16
-        self.configure(route="here")
-        self.run_image()
-        self.configure()
-        self.assertEqual(self.run_image(), TOGETHER)
-        self.assertEqual([round(row["seconds"]) for row in self.preview()["times"]], [4, 8])
-
     def test_slow_steps_outweigh_an_earlier_fast_prompt(self):
         self.run_images(3)
         self.seconds[HERE] = 40
@@ -305,16 +236,6 @@ class Speed(Routes):
         self.finish(is_cold=True)
         self.run_image()
         self.assertGreater(self.preview()["times"][-1 if self.preview()["gpu"] else 0]["seconds"], 30)
-
-    def test_a_client_that_keeps_one_prompt_waiting_does_not_stay_together(self):
-        self.estimates = estimate(Estimate(8, load_seconds=5), Estimate(8, load_seconds=5), 4.5)
-        self.seconds[TOGETHER] = 4.5
-        self.run_images(2)
-        places = []
-        for number in range(15):
-            self.queue = [Entry(number, str(number + 1), self.prompt(number + 1), {}, ["save"])]
-            places.append(self.run_image(self.prompt(number), prompt_id=str(number)))
-        self.assertEqual((places[0], places[-1]), (TOGETHER, HERE))
 
     def test_prompts_wait_only_once_for_a_pc_that_is_off_at_the_start(self):
         self.expect_times(5, 2)
@@ -324,14 +245,6 @@ class Speed(Routes):
         start = self.now
         self.assertEqual(self.run_images(3), [HERE] * 3)
         self.assertLess(self.now - start, 3 * 5 + 16)
-
-    def test_the_route_does_not_alternate_around_its_threshold(self):
-        self.expect_times(10, 7.5)
-        places = []
-        for seconds in (7.5, 8.5, 8.5, 7.5, 9, 9, 7.5):
-            self.seconds[ATTIC] = seconds
-            places.append(self.run_image())
-        self.assertEqual(places, [ATTIC] * 7)
 
     def test_a_gpu_that_pages_at_one_size_loses_only_that_size(self):
         large = {"latent": node("PrimitiveInt", value=2048)}
@@ -359,69 +272,6 @@ class Speed(Routes):
         self.wait(700)
         self.assertEqual(self.run_images(2), [HERE] * 2)
 
-    def test_two_alternating_workflows_do_not_repay_a_handover(self):
-        self.estimates = estimate(8, 8, Estimate(4, load_seconds=6))
-        self.seconds[TOGETHER] = 4
-        places = [self.run_image(**changes) for _ in range(4) for changes in ({}, OTHER_MODEL)]
-        self.assertEqual(places[2:], [HERE] * 6)
-        self.assertEqual(self.run_images(4)[-1], TOGETHER)
-
-    def test_a_queue_gives_each_gpu_its_own_prompt_instead_of_sharing(self):
-        self.restore_local_time()
-        self.expect_times(8, 8, 4.5)
-        self.assertEqual(self.run_images(2), [TOGETHER] * 2)
-        self.enqueue(self.prompts(7))
-        self.assertEqual(self.reach_turn().place, HERE)
-
-    def test_a_short_queue_stays_together_if_loading_would_cost_more(self):
-        self.estimates = estimate(Estimate(8, load_seconds=5), Estimate(8, load_seconds=5), 4.5)
-        self.seconds[TOGETHER] = 4.5
-        self.run_images(2)
-        self.enqueue(self.prompts(1))
-        self.assertEqual(self.reach_turn().place, TOGETHER)
-
-    def test_sharing_waits_briefly_for_the_rest_of_a_queue(self):
-        self.restore_local_time()
-        self.expect_times(8, 8, 4)
-        item = self.find_item(Entry(0, "0", self.prompt(0), {}, ["save"]))
-        self.assertFalse(self.ask(events.RouteAsked(item, 0, 0.0), actions.RouteChosen).is_final)
-        self.assertFalse(self.ask(events.RouteAsked(item, 0, 0.1), actions.RouteChosen).is_final)
-        self.assertEqual(self.ask(events.RouteAsked(item, 3, 0.2), actions.RouteChosen).route.place, HERE)
-
-    def test_the_first_prompt_of_an_announced_queue_is_no_single_image(self):
-        for times, place in (((8, 8, 4), TOGETHER), ((8, 5, 8), "attic")):
-            for seconds, expected in ((1, HERE), (routing.ANNOUNCEMENT_SECONDS + 1, place)):
-                self.setUp()
-                self.expect_times(*times)
-                self.restore_local_time()
-                self.post(events.QueueAnnounced(8))
-                self.wait(seconds)
-                self.assertEqual(self.reach_turn().place, expected, (times, seconds))
-
-    def test_an_announcement_counts_once(self):
-        self.restore_local_time()
-        self.expect_times(8, 8, 4)
-        self.post(events.QueueAnnounced(8))
-        self.assertEqual(self.reach_turn().place, HERE)
-        self.assertEqual(self.state.routing.count_waiting(self.state.now, 0), 0)
-
-    def test_counted_forwards_and_tiles_qualify_a_workflow(self):
-        self.estimates = estimate(8, 8, 8)
-        for work, together in ((Work(4), 4), (Work(1, tiles=16, tile_seconds=6), 8)):
-            self.setUp()
-            self.estimates = estimate(8, 8, 8)
-            self.reach_turn()
-            self.estimates = estimate(8, 8, together)
-            self.post(events.WorkCounted(work))
-            self.assertEqual((self.finish(), self.run_image()), (HERE, TOGETHER), work)
-            self.assertEqual(self.list_actions(actions.ReadEstimates)[-1].subject.forwards_per_step, work[0])
-
-    def test_automatic_never_mixes_numerics(self):
-        self.restore_local_time()
-        self.expect_times(8, 8, 4)
-        self.assertIs(self.reach_turn().engine, Engine.AGENT)
-        self.assertFalse(any(read.subject.numerics for read in self.list_actions(actions.ReadEstimates)))
-
     def test_a_silent_coordinator_delays_one_prompt_by_a_second(self):
         self.estimates = None
         start = self.now
@@ -435,17 +285,6 @@ class Speed(Routes):
         self.assertIn("attic failed", self.preview()["reason"])
         self.wait(61)
         self.assertEqual(self.run_image(), ATTIC)
-
-    def test_an_unknown_node_that_builds_a_model_first_runs_in_a_child(self):
-        self.expect_times(26, 4)
-
-        def make():
-            return self.prompt(
-                0, lora=node("OtherStack", model=["model", 0]), sampler=sampler(model=["lora", 0], seed=self.now)
-            )
-
-        self.assertEqual([self.run_image(make()), self.run_image(make())], [ATTIC] * 2)
-        self.assertEqual([(job.purpose, job.is_direct) for job in self.list_sent()], [(Purpose.ROUTED, False)])
 
 
 class DirectJobs(Routes):
@@ -472,6 +311,14 @@ class DirectJobs(Routes):
         self.assertIsNot(self.job.item.prompt, entry.prompt)
         self.assertEqual(self.run_image(entry.prompt, prompt_id=entry.id), ATTIC)
 
+    def test_a_local_image_stays_here_although_another_gpu_is_faster_now(self):
+        picked = self.prompt(1)
+        self.configure(route="here")
+        self.expect_times(26, 4)
+        self.run_image(picked)
+        self.configure()
+        self.assertEqual([self.run_image(), self.run_image(dict(picked))], [ATTIC, HERE])
+
     def test_an_equal_prompt_with_a_changed_input_image_keeps_its_route(self):
         self.expect_times(26, 4)
         nodes = {"image": node("LoadImage"), "latent": node("VAEEncode", pixels=["image", 0], vae=["vae", 0])}
@@ -490,22 +337,35 @@ class DirectJobs(Routes):
         self.assertEqual(places, [HERE, ATTIC, ATTIC, HERE])
         self.assertEqual([job.cut.sent for job in self.list_sent(Purpose.ROUTED)], [[]] * 2)
 
-    def test_a_repetition_with_other_code_warns_and_keeps_the_record(self):
+    def test_a_repetition_whose_gpu_has_only_its_agent_stays_here_warns_and_keeps_the_record(self):
         self.expect_times(26, 4)
         picked = self.prompt(1)
         self.run_image(picked)
-        for is_direct, engine in ((False, "agent"), (True, "comfyui")):
+        for is_direct, place in ((False, HERE), (True, ATTIC)):
             self.configure(allows_direct_jobs=is_direct)
             self.run_image()
-            self.run_image(dict(picked))
-            self.assertEqual(
-                (self.history["samplers"]["sampler"]["engine"], not self.history["warning"]), (engine, is_direct)
-            )
+            self.assertEqual((self.run_image(dict(picked)), not self.history["warning"]), (place, is_direct))
+            self.assertEqual(self.history["samplers"]["sampler"]["engine"], "comfyui")
 
     def test_comfyui_computes_if_the_job_fails_before_the_prompt_begins(self):
         self.expect_times(26, 4)
         self.refusals = [{"error": "it broke", "failure": KERNEL_ERROR}]
         self.assertEqual(self.run_image(), HERE)
+
+    def test_comfyui_computes_a_picked_image_whose_job_ends_without_a_result(self):
+        self.expect_times(26, 4)
+        picked = self.prompt(1)
+        self.run_image(picked)
+        self.run_image()
+        self.take_prompt(dict(picked))
+        self.assertIs(self.chosen.route.cause, Cause.ORIGIN)
+        self.ask(events.TurnReached(), actions.Decision)
+        self.tick()
+        self.end_job(Failure("connection", "the cluster needs that GPU for other work", ""))
+        while self.ask(events.TurnReached(), actions.Decision).choice is actions.Choice.WAIT:
+            self.tick()
+        self.assertIsNone(self.ask(events.PlacementAsked(None, "", self.household), actions.Placed).placement)
+        self.assertIn("ComfyUI computes this prompt itself", self.read_tab()["note"])
 
     def test_comfyui_stops_waiting_for_a_silent_or_much_slower_gpu(self):
         for steps, seconds, reason in (((), 60, "stopped making progress"), ((1, 2, 3, 4), 20, "much slower")):
@@ -744,14 +604,6 @@ class PickedImages(Routes):
         self.run_image()
         self.assertEqual(self.run_image(dict(picked)), HERE)
         self.assertIn("after another GPU had failed", self.history["warning"])
-
-    def test_a_local_image_stays_here_although_another_gpu_is_faster_now(self):
-        picked = self.prompt(1)
-        self.configure(route="here")
-        self.expect_times(26, 4)
-        self.run_image(picked)
-        self.configure()
-        self.assertEqual([self.run_image(), self.run_image(dict(picked))], [ATTIC, HERE])
 
     def test_a_sampling_that_the_cache_has_evicted_unnoticed_keeps_its_origin(self):
         self.household = Household((make_gpu(key="attic/GPU-1", accepts_guests=True),))

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Scripts for a queue that follows single images on all GPUs."""
+"""Scripts for a queue that follows single videos on all GPUs."""
 
 import dataclasses
 
@@ -13,7 +13,7 @@ from comfyui.lookahead.core.timing.estimates import TOGETHER, Estimate
 from comfyui.lookahead.core.timing.forecast import HERE
 from comfyui.lookahead.core.workers import ownership, pool
 from comfyui.lookahead.core.workers.worker import Stage
-from scheduler import test_routes
+from scheduler import test_routes, test_video_routes
 from scheduler.test_routes import ATTIC, estimate
 
 MEMORY = 12 << 30
@@ -21,7 +21,7 @@ SHARED_FREE = 0  # The shared models fill the GPU.
 FIELDS = {"uuid": "second", "direct_obstacle": "", "is_local": True, "memory_bytes": MEMORY, "free_bytes": MEMORY}
 
 
-class AfterSharing(test_routes.Routes):
+class AfterSharing(test_video_routes.Videos):
     """The second GPU has the name attic, and has passed the readiness job."""
 
     def setUp(self):

@@ -17,10 +17,12 @@ from comfyui.checking import rounding, verdict
 from comfyui.host import speed
 from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.options import Settings
+from comfyui.lookahead.core.placement import routing
 from comfyui.lookahead.core.placement.routes import GroupDoubt
 from comfyui.lookahead.core.placement.switch import SAGE_NODE
-from comfyui.lookahead.core.timing.estimates import TOGETHER, Estimates
+from comfyui.lookahead.core.timing.estimates import TOGETHER, Estimate, Estimates
 from comfyui.lookahead.core.timing.forecast import HERE
+from comfyui.lookahead.core.workers.job import Purpose
 from comfyui.lookahead.driver import stored_origins
 from comfyui.lookahead.driver.planning.plans import Entry
 from comfyui.lookahead.executor import substitution
@@ -28,9 +30,12 @@ from comfyui.prompts import sizes
 from comfyui.prompts.sharing import Sharing
 
 from . import test_routes
+from .test_routes import ATTIC, OTHER_MODEL, estimate
 
 
-class VideoRoutes(test_routes.Routes):
+class Videos(test_routes.Routes):
+    """Each prompt is a video."""
+
     SETTINGS = Settings(uses_other_gpus=True, route="automatic", divides_videos=True)
     doubt = None  # The result of the driver's check.
     shares = ""  # The cluster reports them for each sampling.
@@ -38,14 +43,12 @@ class VideoRoutes(test_routes.Routes):
 
     def prompt(self, seed, **changes):
         latent = node("VAEEncode", width=832, height=480, length=81)
-        return super().prompt(
-            seed, latent=latent, sampler=sampler(seed=seed, cfg=1.0, latent_image=["latent", 0]), **changes
-        )
+        nodes = {"latent": latent, "sampler": sampler(seed=seed, cfg=1.0, latent_image=["latent", 0])}
+        return super().prompt(seed, **{**nodes, **changes})
 
     def post(self, event):
         if isinstance(event, (events.Tick, events.RouteAsked)) and self.settings is not None:
-            shape = self.find_item(Entry(0, "", self.prompt(0), {}, ["save"])).plan.shape
-            event = dataclasses.replace(event, group_doubts={shape: self.doubt})
+            event = dataclasses.replace(event, group_doubts=mock.Mock(get=lambda *_: self.doubt))
         elif isinstance(event, events.EstimatesRead) and self.knows_tokens:
             estimates = dataclasses.replace(event.estimates, numerics=event.subject.numerics)
             event = dataclasses.replace(event, estimates=estimates)
@@ -53,6 +56,8 @@ class VideoRoutes(test_routes.Routes):
             event = dataclasses.replace(event, shares=self.shares)
         return super().post(event)
 
+
+class VideoRoutes(Videos):
     def place_next(self):
         """Begins a video on all GPUs together, and returns how they share it."""
         self.assertEqual(self.reach_turn().place, TOGETHER)
@@ -138,6 +143,152 @@ class VideoRoutes(test_routes.Routes):
             self.shares = shares
             self.assertEqual(self.run_image(picked), TOGETHER)
             self.assertEqual("divided it differently" in self.history["warning"], is_warned, self.history)
+
+
+class Speed(Videos):
+    """attic has only its agent, which speed may choose for a video."""
+
+    def test_an_agent_is_cold_again_after_its_idle_timeout(self):
+        self.estimates = estimate(8, Estimate(2, load_seconds=12))
+        self.seconds[ATTIC] = 2
+        for _ in range(2):
+            self.assertEqual(self.run_image(), HERE)
+            self.finish_idle_job()
+            self.assertEqual(self.run_image(), ATTIC)
+            self.wait(601)
+
+    def test_only_two_measurements_give_a_ratio(self):
+        self.expect_times(24, 4)
+        self.configure(route="here")
+        self.run_images(2)
+        self.configure()
+        self.assertEqual(self.preview()["reason"], "attic is expected to be faster.")
+        self.run_images(2)
+        self.assertEqual(self.preview()["reason"], "attic is about 6.0 times as fast.")
+
+    def test_the_route_does_not_alternate_around_its_threshold(self):
+        self.expect_times(10, 7.5)
+        places = []
+        for seconds in (7.5, 8.5, 8.5, 7.5, 9, 9, 7.5):
+            self.seconds[ATTIC] = seconds
+            places.append(self.run_image())
+        self.assertEqual(places, [ATTIC] * 7)
+
+    def test_the_tab_shows_the_route_and_both_times_before_run(self):
+        self.expect_times(24, 3.5)
+        shown = self.preview()
+        self.assertEqual((shown["route"], shown["headline"], shown["is_preview"]), ("elsewhere", "Runs on attic", True))
+        expected = [("On attic", 3.5, False), ("On this GPU", 24, False)]
+        self.assertEqual([tuple(row.values()) for row in shown["times"]], expected)
+        self.assertEqual(self.list_sent(), [], "a preview starts no job")
+        self.seconds[ATTIC] = 4
+        self.run_images(2)
+        self.assertEqual(self.preview()["times"][0], {"label": "On attic", "seconds": 4, "is_measured": True})
+
+    def test_a_gpu_that_computes_nothing_is_not_named_and_no_shared_time_is_stored(self):
+        self.restore_local_time()
+        self.expect_times(8, 8, 4)
+        for _ in range(3):
+            self.assertEqual(self.reach_turn().place, TOGETHER)
+            self.post(events.StepMade("sampler", 1, 4, gpus=["den"]))
+            self.assertEqual(list(self.read_tab()["activities"]), [HERE])
+            self.finish()
+            self.assertEqual(self.history["samplers"]["sampler"]["gpus"], ["this GPU"])
+        self.assertNotIn(TOGETHER, [key.gpu for key in self.state.forecast.times.export().values])
+        self.assertIn("only this GPU computed", self.preview()["reason"])
+
+    def test_a_gpu_that_is_slower_than_estimated_lowers_the_gain_of_all_together(self):
+        self.estimates = estimate(8, 4, 8 / 3)
+        for choice in ("here", "attic"):
+            self.configure(route=choice)
+            self.run_images(3)
+        self.configure(route="automatic")
+        self.wait(10)  # Images without a pause count as Run (Instant).
+        shown = self.preview()
+        self.assertEqual(shown["route"], "together")
+        self.assertAlmostEqual(shown["times"][0]["seconds"], 4, delta=0.1)
+
+    def test_prompts_that_always_load_their_models_correct_a_forecast_too(self):
+        self.restore_local_time()
+        self.restore_local_time(**OTHER_MODEL)
+        self.estimates = estimate(30, 30, 16)
+        self.seconds = {HERE: 30, ATTIC: 30, TOGETHER: 48}
+        places = [self.run_image(**changes) for _ in range(4) for changes in ({}, OTHER_MODEL)]
+        self.assertEqual(places[4:], [HERE] * 4)
+
+    def test_a_client_that_keeps_one_prompt_waiting_does_not_stay_together(self):
+        self.estimates = estimate(Estimate(8, load_seconds=5), Estimate(8, load_seconds=5), 4.5)
+        self.seconds[TOGETHER] = 4.5
+        self.run_images(2)
+        places = []
+        for number in range(15):
+            self.queue = [Entry(number, str(number + 1), self.prompt(number + 1), {}, ["save"])]
+            places.append(self.run_image(self.prompt(number), prompt_id=str(number)))
+        self.assertEqual((places[0], places[-1]), (TOGETHER, HERE))
+
+    def test_two_alternating_workflows_do_not_repay_a_handover(self):
+        self.estimates = estimate(8, 8, Estimate(4, load_seconds=6))
+        self.seconds[TOGETHER] = 4
+        places = [self.run_image(**changes) for _ in range(4) for changes in ({}, OTHER_MODEL)]
+        self.assertEqual(places[2:], [HERE] * 6)
+        self.assertEqual(self.run_images(4)[-1], TOGETHER)
+
+    def test_a_queue_gives_each_gpu_its_own_prompt_instead_of_sharing(self):
+        self.restore_local_time()
+        self.expect_times(8, 8, 4.5)
+        self.assertEqual(self.run_images(2), [TOGETHER] * 2)
+        self.enqueue(self.prompts(7))
+        self.assertEqual(self.reach_turn().place, HERE)
+
+    def test_a_short_queue_stays_together_if_loading_would_cost_more(self):
+        self.estimates = estimate(Estimate(8, load_seconds=5), Estimate(8, load_seconds=5), 4.5)
+        self.seconds[TOGETHER] = 4.5
+        self.run_images(2)
+        self.enqueue(self.prompts(1))
+        self.assertEqual(self.reach_turn().place, TOGETHER)
+
+    def test_sharing_waits_briefly_for_the_rest_of_a_queue(self):
+        self.restore_local_time()
+        self.expect_times(8, 8, 4)
+        item = self.find_item(Entry(0, "0", self.prompt(0), {}, ["save"]))
+        self.assertFalse(self.ask(events.RouteAsked(item, 0, 0.0), actions.RouteChosen).is_final)
+        self.assertFalse(self.ask(events.RouteAsked(item, 0, 0.1), actions.RouteChosen).is_final)
+        self.assertEqual(self.ask(events.RouteAsked(item, 3, 0.2), actions.RouteChosen).route.place, HERE)
+
+    def test_the_first_prompt_of_an_announced_queue_is_no_single_image(self):
+        for times, place in (((8, 8, 4), TOGETHER), ((8, 5, 8), "attic")):
+            for seconds, expected in ((1, HERE), (routing.ANNOUNCEMENT_SECONDS + 1, place)):
+                self.setUp()
+                self.expect_times(*times)
+                self.restore_local_time()
+                self.post(events.QueueAnnounced(8))
+                self.wait(seconds)
+                self.assertEqual(self.reach_turn().place, expected, (times, seconds))
+
+    def test_an_announcement_counts_once(self):
+        self.restore_local_time()
+        self.expect_times(8, 8, 4)
+        self.post(events.QueueAnnounced(8))
+        self.assertEqual(self.reach_turn().place, HERE)
+        self.assertEqual(self.state.routing.count_waiting(self.state.now, 0), 0)
+
+    def test_an_unknown_node_that_builds_a_model_first_runs_in_a_child(self):
+        self.expect_times(26, 4)
+
+        def make():
+            return self.prompt(
+                0, lora=node("OtherStack", model=["model", 0]), sampler=sampler(model=["lora", 0], seed=self.now, latent_image=["latent", 0])
+            )
+
+        self.assertEqual([self.run_image(make()), self.run_image(make())], [ATTIC] * 2)
+        self.assertEqual([(job.purpose, job.is_direct) for job in self.list_sent()], [(Purpose.ROUTED, False)])
+
+    def test_the_counted_forwards_are_forecast(self):
+        self.reach_turn()
+        self.estimates = estimate(8, 8, 4)
+        self.post(events.ForwardsCounted(4))
+        self.assertEqual((self.finish(), self.run_image()), (HERE, TOGETHER))
+        self.assertEqual(self.list_actions(actions.ReadEstimates)[-1].subject.forwards_per_step, 4)
 
 
 class VideoWorld(World):

@@ -9,7 +9,7 @@ from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.actions import Choice
 from comfyui.lookahead.core.placement.routes import Engine
 from comfyui.lookahead.core.queued import Held
-from comfyui.lookahead.core.timing.estimates import TOGETHER, Work
+from comfyui.lookahead.core.timing.estimates import TOGETHER
 from comfyui.lookahead.core.timing.forecast import HERE, forecast_shared_speedup
 from comfyui.lookahead.view import route_view
 from comfyui.prompts.plan import Mode
@@ -309,7 +309,7 @@ class Executor:
             return (yield from self._use_agents(reply.route.gpu, Engine.AGENT))
         yield from self._compute(reports_steps=SAMPLER in item.plan.loaders)
         if item.plan.moves:
-            world.post(events.WorkCounted(Work(prompt.model.forwards_per_step)))
+            world.post(events.ForwardsCounted(prompt.model.forwards_per_step))
             for gpu in world.household.gpus[1:]:
                 subject = gpu.name, prompt.model
                 world.checks.setdefault(subject, events.Check(gpu.name, item, subject))

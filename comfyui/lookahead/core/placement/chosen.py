@@ -92,9 +92,15 @@ def explain_lost_child(state: State, running: Running, gpu: str) -> str:
     return Reason.JOB_LOST(gpu=gpu) if will_restart else ""
 
 
+def returns_to_comfyui(running: Running) -> bool:
+    """Returns whether ComfyUI, instead of the agent, computes a routed prompt that gets no job."""
+    is_optional = running.route.cause is not Cause.CHOICE and stalls.can_fall_back(running)
+    return is_optional or bool(running.item.plan.agent_obstacle)
+
+
 def _leave_to_agent(state: State, running: Running, purpose: Purpose, obstacle: str) -> None:
     running.chosen_obstacle = obstacle  # The GPU changes its owner at the next update.
-    if not running.item.plan.agent_obstacle and (purpose is Purpose.CHOSEN or running.route.cause is not Cause.SPEED):
+    if not (running.item.plan.agent_obstacle if purpose is Purpose.CHOSEN else returns_to_comfyui(running)):
         state.notes.report(Reason.AGENT_COMPUTES(cause=obstacle))
 
 

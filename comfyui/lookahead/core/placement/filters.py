@@ -222,8 +222,16 @@ def check_fit(state: State, plan: Plan, place: str, estimates: Estimates) -> Cla
     return Reason.TOO_LARGE(place=name_place(place), cause=estimate.obstacle)
 
 
+def explain_agent(state: State, plan: Plan, gpu: str) -> Clause:
+    """Returns why a route to a GPU has the agent's engine."""
+    return check_child(state, plan, gpu) or Reason.EXCEEDS_RAM()
+
+
 def check_move(state: State, plan: Plan, place: str, engine: Engine) -> Clause | None:
-    """Filters the routes that are not worth a try if ComfyUI can compute the prompt."""
+    """Filters the routes that are not worth a try if ComfyUI can compute the prompt.
+
+    Speed alone gives no image to an agent, because its kernels and formulas are not ComfyUI's.
+    """
     shared = dataclasses.replace(plan, mode=Mode.SHARED)
     if state.switch.has_returned(plan) or place == TOGETHER and state.switch.has_returned(shared):
         return Reason.WAS_SLOWER()
@@ -235,6 +243,8 @@ def check_move(state: State, plan: Plan, place: str, engine: Engine) -> Clause |
         return Reason.MISPREDICTED()
     if rejection := check_gpu(state, plan, place):
         return rejection
+    if engine is not Engine.COMFYUI and not plan.is_video:
+        return Reason.ONLY_AGENT(place=name_place(place), cause=explain_agent(state, plan, place))
     if place == TOGETHER and state.settings.prepares_next and state.preview is not None:
         return Reason.PREPARES_NEXT()
     can_have_job = place != TOGETHER and state.settings.samples_ahead
@@ -242,7 +252,7 @@ def check_move(state: State, plan: Plan, place: str, engine: Engine) -> Clause |
         return Reason.UNTRIED_NODE(node=node)
     if place == TOGETHER and not state.forecast.has_timed_comfyui(plan):
         return Reason.COMFYUI_UNTIMED()
-    if place != TOGETHER or not plan.is_video:
+    if place != TOGETHER:
         return None
     if engine is not Engine.VIDEO:
         return Reason.GROUP_UNCHECKABLE(name="its model", cause="its encoders and its VAE would have to move too")

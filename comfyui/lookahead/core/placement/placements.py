@@ -96,7 +96,7 @@ def _place_together(state: State, plan: Plan, engine: Engine, household: Househo
     sharing = Sharing(
         numerics=route_times.choose_numerics(state, plan, engine),
         keeps_parts=is_video,
-        has_single_forwards=plan.is_video and route_times.find_work(state, plan).forwards_per_step == 1,
+        has_single_forwards=plan.is_video and route_times.count_forwards(state, plan) == 1,
     )
     return dataclasses.replace(place_on_agent(plan, "", household), sharing=sharing)
 

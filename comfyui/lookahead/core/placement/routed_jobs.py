@@ -62,8 +62,7 @@ def _start_job(state: State, running: Running) -> Decision:
         state.outbox.tick_soon()
     ownership.update(state)
     decision = chosen.decide_job(state, running, Purpose.ROUTED, is_direct=route.engine is Engine.COMFYUI)
-    skips_agent = route.cause is Cause.SPEED or running.item.plan.agent_obstacle  # For speed, it would start too late.
-    if decision.choice is Choice.COMPUTE and skips_agent:
+    if decision.choice is Choice.COMPUTE and chosen.returns_to_comfyui(running):
         return route_events.give_up(state, running, Reason.NO_JOB(gpu=route.gpu, cause=decision.reason))
     return decision
 

@@ -52,7 +52,8 @@ def describe(state: State, item: Queued, waiting: int = 0, is_at_turn: bool = Fa
     estimates = route_times.find_estimates(state, subject) if subject else Estimates()
     pin, warning = state.find_pin(item)
     has_waited = is_at_turn and state.records.has_waited(item.id)
-    by_place = _list_options(state, item, estimates, pin, is_at_turn)
+    need = _find_need(state, plan, estimates)
+    by_place = _list_options(state, item, estimates, pin, bool(need), is_at_turn)
     if obstacle := filters.check_workflow(state, plan):
         if not plan.targets:
             warning = obstacle if pin and pin.place != HERE else ""
@@ -60,11 +61,9 @@ def describe(state: State, item: Queued, waiting: int = 0, is_at_turn: bool = Fa
     if not is_automatic(state, item):
         return Situation(by_place, pin=filters.follow_as_before(state, plan, has_waited))
     if pin is not None and pin.engine is Engine.COMFYUI and by_place[pin.place].engine is not pin.engine:
-        pin = pin._replace(engine=None)
-        cause = state.explain_agent(plan, pin.place) or Reason.EXCEEDS_RAM()
-        warning = Reason.ORIGIN_HAS_AGENT(cause=cause)
+        warning = Reason.ORIGIN_HAS_AGENT(place=pin.place, cause=filters.explain_agent(state, plan, pin.place))
+        pin = None
     exceeds_ram = estimates.exceeds_ram and not state.forecast.has_run_at(plan, HERE)
-    need = _find_need(state, plan, estimates)
     allows_single_images = state.settings.shares_images is not False
     may_share = allows_single_images and not need and not waiting and not has_waited
     return Situation(
@@ -101,12 +100,12 @@ def _find_sharing(state: State, plan: Plan, by_place: Mapping[str, Option]) -> S
             partner = Partner(gpu.name, gpu.key or gpu.name, percent, is_equal)
             found.append(Sharing(partner, timing, _is_ready_to_share(state, plan, partner)))
     best = max(found, key=lambda each: (each.is_ready, -each.timing.seconds, each.partner.is_equal), default=None)
-    return None if best is None or _must_time_comfyui(state, plan, by_place[TOGETHER], best) else best
+    return None if best is None or _must_time_comfyui(state, plan, by_place.get(TOGETHER), best) else best
 
 
-def _must_time_comfyui(state: State, plan: Plan, together: Option, sharing: Sharing) -> bool:
+def _must_time_comfyui(state: State, plan: Plan, together: Option | None, sharing: Sharing) -> bool:
     """Shared steps do not time ComfyUI, so they would keep a video from all GPUs together for ever."""
-    if together.engine is not Engine.VIDEO or together.timing is None or together.obstacle:
+    if together is None or together.engine is not Engine.VIDEO or together.timing is None or together.obstacle:
         return False
     is_faster = MIN_SHARED_SPEEDUP * together.timing.seconds <= sharing.timing.seconds
     return is_faster and not state.forecast.has_timed_comfyui(plan)
@@ -129,14 +128,15 @@ def _is_ready_to_share(state: State, plan: Plan, partner: Partner) -> bool:
 
 
 def _list_options(
-    state: State, item: Queued, estimates: Estimates, pin: Pin | None, is_at_turn: bool
+    state: State, item: Queued, estimates: Estimates, pin: Pin | None, is_needed: bool, is_at_turn: bool
 ) -> dict[str, Option]:
+    """Lists all GPUs together for an image only if it is pinned there, or if ComfyUI cannot compute it."""
     plan = route_times.unshare(item.plan)
     engines = {HERE: Engine.COMFYUI}
     for gpu in state.household.others:
         has_ram = not estimates.exceeds_ram or plan.missing_files
         engines[gpu] = Engine.COMFYUI if state.is_direct(plan, gpu) and has_ram else Engine.AGENT
-    if state.household.others:
+    if state.household.others and (plan.is_video or is_needed or pin is not None and pin.place == TOGETHER):
         can_keep_parts = is_automatic(state, item) and not plan.remote_files and not estimates.exceeds_ram
         usual = Engine.VIDEO if plan.is_video and can_keep_parts else Engine.AGENT
         engines[TOGETHER] = pin.engine if pin and pin.place == TOGETHER and pin.engine else usual

@@ -15,14 +15,6 @@ ANY_NUMERICS = "any"
 TOKEN_NUMERICS = "tokens"
 
 
-class Work(NamedTuple):
-    """The work of a prompt that several GPUs can divide."""
-
-    forwards_per_step: int  # The rows of all model calls of a step: conditions, images, tiles and context windows.
-    tiles: int = 1  # Of its longest decoding or upscaling that works in tiles.
-    tile_seconds: float = 0.0  # ComfyUI's time for all such nodes.
-
-
 class Estimate(NamedTuple):
     """The forecast for one GPU, or for all together."""
 

@@ -22,9 +22,9 @@ from .forecast import HERE
 from .pace import Loaded
 
 
-def record_work(state: State, running: Running, event: events.WorkCounted) -> None:
+def record_forwards(state: State, running: Running, event: events.ForwardsCounted) -> None:
     if running.item.plan.mode is Mode.OTHER_PCS:
-        route_times.record_work(state, running.item.plan, event.work)
+        route_times.record_forwards(state, running.item.plan, event.per_step)
 
 
 def note_sampling(state: State, running: Running, event: events.SamplingEnded) -> None:
@@ -78,7 +78,7 @@ def learn(state: State, running: Running, event: events.PromptEnded) -> None:
         state.backoffs.count(backoffs.identify_partner(plan, route.partner.gpu), Reason.NO_DIVISION())
     if running.taken_job is not None and running.taken_job.gpu != route.place:
         return  # It was sampled ahead.
-    if route.place == TOGETHER and len(running.list_members()) == 1 and route_times.find_work(state, plan).tiles == 1:
+    if route.place == TOGETHER and len(running.list_members()) == 1:
         _note_unshared(state, running)
         return
     # A queue's prompts compete with the jobs for the CPU, and a job's prompt may have begun early.

@@ -19,7 +19,7 @@ from ..placement.routes import MIN_SAVED_SECONDS, MIN_SHARED_SPEEDUP, MIN_SPEEDU
 from ..placement.routing import Reading
 from ..queued import Queued
 from ..state import State
-from .estimates import ANY_NUMERICS, TOGETHER, TOKEN_NUMERICS, Estimates, Subject, Work
+from .estimates import ANY_NUMERICS, TOGETHER, TOKEN_NUMERICS, Estimates, Subject
 from .forecast import ANY_WORK, CORRECTION, HERE, TOTAL, name_models
 from .pace import Change, Loaded
 from .times import Key, Series
@@ -38,8 +38,6 @@ CORRECTION_SAMPLES = 3
 SLOW_COUNT = "slow prompts"  # Of ComfyUI, in a row. They took much longer than estimated.
 MEMORY_COUNT = "prompts out of memory"  # The same.
 FORWARDS = "forwards per step"
-TILES = "tiles"
-TILE_SECONDS = "tile seconds"
 
 
 def unshare(plan: Plan) -> Plan:
@@ -59,22 +57,20 @@ def _add(state: State, key: Key, value: float, max_values: int = 1) -> None:
 # The following functions are about estimates.
 
 
-def find_work(state: State, plan: Plan) -> Work:
-    """Returns the work that ComfyUI has counted, and until then the one that the prompt's inputs suggest."""
-    forwards, tiles, tile_seconds = (_find(state, HERE, plan.kind, name) for name in (FORWARDS, TILES, TILE_SECONDS))
-    return Work(int(forwards or plan.forwards_per_step), int(tiles or 1), tile_seconds or 0.0)
+def count_forwards(state: State, plan: Plan) -> int:
+    """Returns a step's forwards as ComfyUI has counted them, and until then as the prompt's inputs suggest."""
+    return int(_find(state, HERE, plan.kind, FORWARDS) or plan.forwards_per_step)
 
 
-def record_work(state: State, plan: Plan, work: Work) -> None:
-    for quantity, value in zip((FORWARDS, TILES, TILE_SECONDS), work):
-        _add(state, Key(HERE, plan.kind, quantity), value)
+def record_forwards(state: State, plan: Plan, forwards_per_step: int) -> None:
+    _add(state, Key(HERE, plan.kind, FORWARDS), forwards_per_step)
 
 
 def make_subject(state: State, plan: Plan, is_all_together: bool = False) -> Subject:
     """is_all_together means that choice of the menu."""
     mixes_tokens = plan.is_video and state.settings.divides_videos
     numerics = ANY_NUMERICS if is_all_together else TOKEN_NUMERICS if mixes_tokens else ""
-    return Subject(plan.shape, find_work(state, plan).forwards_per_step, numerics)
+    return Subject(plan.shape, count_forwards(state, plan), numerics)
 
 
 def choose_numerics(state: State, plan: Plan, engine: Engine) -> str:
@@ -87,7 +83,7 @@ def choose_numerics(state: State, plan: Plan, engine: Engine) -> str:
 
 
 def find_estimates(state: State, subject: Subject) -> Estimates:
-    """Until the counted work has its estimates, those of the same shape apply."""
+    """Until the counted forwards have their estimates, those of the same shape apply."""
     readings = state.routing.readings
     similar = (reading for other, reading in reversed(readings.items()) if other.shape == subject.shape)
     reading = readings.get(subject) or next(similar, None)
@@ -168,17 +164,14 @@ def has_run_out_of_memory(state: State, plan: Plan) -> bool:
 
 
 def has_disappointed_together(state: State, plan: Plan) -> bool:
-    """Returns whether all GPUs together were measured to be much slower than estimated.
-
-    For a video it suffices that they were no faster than ComfyUI.
-    """
+    """Returns whether a video on all GPUs together was much slower than estimated, or no faster than in ComfyUI."""
     estimates = find_estimates(state, make_subject(state, plan))
     timing = _time_together(state, plan, estimates)
+    if not plan.is_video or timing is None or not timing.is_measured:
+        return False
     expected = (_estimate_seconds(estimates, TOGETHER) or math.inf) * state.forecast.find_correction(plan, HERE)
-    limit = schedule.SLOW * expected
-    if plan.is_video and (here := _time_here(state, plan, estimates)) is not None:
-        limit = min(limit, here.seconds)
-    return timing is not None and timing.is_measured and timing.seconds > limit
+    here = _time_here(state, plan, estimates)
+    return timing.seconds > min(schedule.SLOW * expected, here.seconds if here else math.inf)
 
 
 def _time_here(state: State, plan: Plan, estimates: Estimates) -> Timing | None:
@@ -201,46 +194,27 @@ def _expect_elsewhere(state: State, plan: Plan, place: str, estimates: Estimates
     return state.forecast.correct_estimate(plan, place) if has_estimate else None
 
 
-def _expect_together(state: State, plan: Plan, estimates: Estimates) -> float | None:
-    """The estimates know no tiles, which the GPUs divide like the forwards of a step."""
-    estimated = _estimate_seconds(estimates, TOGETHER)  # It also depends on the counted forwards.
-    seconds = estimated and estimated * state.forecast.find_correction(plan, TOGETHER)
-    here = _time_here(state, plan, estimates)
-    work = find_work(state, plan)
-    if seconds is None or here is None or _find(state, TOGETHER, name_models(plan.models), CORRECTION):
-        return seconds
-    tile_seconds = min(work.tile_seconds, here.seconds)
-    fitting = (gpu for gpu in state.household.others if _estimate_seconds(estimates, gpu))
-    speedup = state.forecast.shared_speedup(plan, work.tiles, fitting)
-    return seconds * (1 - tile_seconds / here.seconds) + tile_seconds / speedup
-
-
 def _scale_to_measurements(state: State, plan: Plan, estimates: Estimates) -> float:
     """Returns the estimate of all GPUs together, corrected by the sum of their measured speeds.
 
-    It is 0 unless each GPU has been measured, and if the GPUs divide tiles, which the estimates do not know.
+    It is 0 unless each GPU has been measured.
     """
     places = (HERE, *state.household.others)
     measured = [1 / seconds for place in places if (seconds := state.forecast.measure_total(plan, place))]
     estimated = [1 / seconds for place in places if (seconds := _estimate_seconds(estimates, place))]
-    if not len(measured) == len(estimated) == len(places) or find_work(state, plan).tiles > 1:
+    if not len(measured) == len(estimated) == len(places):
         return 0.0
     return (_estimate_seconds(estimates, TOGETHER) or 0.0) * sum(estimated) / sum(measured)
 
 
 def _time_together(state: State, plan: Plan, estimates: Estimates) -> Timing | None:
-    """One slow prompt is no verdict, because a replica may still have been loading. One video is.
-
-    Later ones are no disturbance: the encoder of each new text may evict a model that fills all GPUs.
-    """
-    total = state.forecast.times.find(TOGETHER, plan.kind, TOTAL)
-    if total is None:
-        expected = _expect_together(state, plan, estimates)
-        return Timing(max(expected, _scale_to_measurements(state, plan, estimates))) if expected else None
-    expected = (_estimate_seconds(estimates, TOGETHER) or math.inf) * state.forecast.find_correction(plan, HERE)
-    if not plan.is_video and len(total.values) < TOTAL_SAMPLES and total.best > MIN_SPEEDUP * expected:
-        return Timing(expected)
-    return Timing(statistics.mean(total.values), is_measured=True)
+    """The mean counts, because a slow prompt is no disturbance: a new text's encoder may evict the shared model."""
+    if (total := state.forecast.times.find(TOGETHER, plan.kind, TOTAL)) is not None:
+        return Timing(statistics.mean(total.values), is_measured=True)
+    if (estimated := _estimate_seconds(estimates, TOGETHER)) is None:
+        return None
+    expected = estimated * state.forecast.find_correction(plan, TOGETHER)
+    return Timing(max(expected, _scale_to_measurements(state, plan, estimates)))
 
 
 def time_place(state: State, plan: Plan, place: str, engine: Engine, estimates: Estimates) -> Timing | None:
@@ -271,7 +245,7 @@ def time_place(state: State, plan: Plan, place: str, engine: Engine, estimates: 
 
 def time_shared_steps(state: State, plan: Plan, gpu: str, here: Timing) -> Timing | None:
     """Returns None unless ComfyUI and a partner are clearly faster than ComfyUI, and faster than that GPU alone."""
-    speedup = state.forecast.shared_speedup(plan, find_work(state, plan).forwards_per_step, [gpu])
+    speedup = state.forecast.shared_speedup(plan, count_forwards(state, plan), [gpu])
     step_seconds = state.forecast.step_seconds(plan)
     saved_seconds = (min(here.seconds, step_seconds * plan.steps) if step_seconds else here.seconds) * (1 - 1 / speedup)
     is_better_alone = speedup * state.forecast.slowdown(plan, gpu) <= 1 + 1e-9  # ComfyUI would get no row.

@@ -5,7 +5,6 @@
 
 import dataclasses
 import os
-import re
 import shutil
 import time
 import unittest
@@ -17,7 +16,7 @@ from server import Rejected
 
 from .checks import FLUX, XL, ServedPrompts
 from .household import FILE_AGE_SECONDS, LIMIT, PACKS, WAIT_SECONDS, Household
-from .scenarios import SIDE, Workflow
+from .scenarios import Workflow
 
 WORKFLOWS = (dataclasses.replace(FLUX, has_embedding=False), XL)
 FILES = sorted({f"{file}.safetensors" for workflow in WORKFLOWS for file in workflow.list_files()})
@@ -64,18 +63,16 @@ class Laptop(Household):
 
 
 def build_divisible(g):
-    """Samples 6 latents with guidance in 2 context windows of 4, and decodes each in three passes of tiles."""
-    latent, _ = Workflow("checkpoints/xl", cfg=3.0)(g)
+    """Samples 6 latents with guidance in 2 context windows of 4."""
+    latent, image = Workflow("checkpoints/xl", cfg=3.0)(g)
     inputs = g[latent[0]]["inputs"]
-    g[inputs["latent_image"][0]]["inputs"]["width"] = 2 * SIDE
     inputs["latent_image"] = g.add("RepeatLatentBatch", samples=inputs["latent_image"], amount=6)
     inputs["model"] = g.add(
         "ContextWindowsManual", model=inputs["model"], context_length=4, context_overlap=2, context_stride=1, dim=0,
         context_schedule="standard_static", closed_loop=False, fuse_method="pyramid", freenoise=False,
         cond_retain_index_list="", latent_retain_index_list="", split_conds_to_windows=False, causal_window_fix=False,
     )  # fmt: skip
-    tiling = {"tile_size": SIDE, "overlap": 0, "temporal_size": 64, "temporal_overlap": 8}
-    return latent, g.add("VAEDecodeTiled", samples=latent, vae=[g.model[0], 2], **tiling)
+    return latent, image
 
 
 class LaptopPrompts(unittest.TestCase):
@@ -133,13 +130,11 @@ class LaptopPrompts(unittest.TestCase):
             run = home.comfy.run(home.make_prompt(build))
             self.assertRegex((run.error or {}).get("exception_message", run.status), expected)
 
-    def test_4_forwards_and_tiles_are_counted(self):
+    def test_4_forwards_are_counted(self):
         self.home.keep_local(FILES)
         guided = Workflow("checkpoints/xl", cfg=3.0)
-        for build, expected in ((guided, (2, 1)), (build_divisible, (16, 6 * (4 + 2 + 2)))):
-            log = self.home.run_here(build).log
-            counted = re.search(r"Work\(forwards_per_step=(\d+), tiles=(\d+)", log)
-            self.assertEqual(counted and tuple(map(int, counted.groups())), expected, log)
+        for build, expected in ((guided, 2), (build_divisible, 16)):
+            self.assertIn(f"has made {expected} forwards per step", self.home.run_here(build).log)
 
     def test_5_jobs_read_remote_files_and_counting_changes_no_key(self):
         home = self.home

@@ -241,9 +241,10 @@ def install(routes):
         is_on = (await request.json())["is_on"]
 
         def choose(situation):
-            if not is_on or core.TOGETHER not in situation.options:
+            if not is_on or len(situation.options) == 1:
                 return core.Route()
-            return core.Route(core.TOGETHER, "the test says so", engine=situation.options[core.TOGETHER].engine)
+            engine = situation.options.get(core.TOGETHER, core.Option()).engine  # An image has no such option.
+            return core.Route(core.TOGETHER, "the test says so", engine=engine)
 
         replace(core, "_choose_fastest", choose)
         return web.json_response({})
