@@ -102,6 +102,7 @@ class Describer:
         Lists, dictionaries and patchers are described even if they are inherited, because nodes add to them in place.
         """
         self.models: list[torch.nn.Module] = []  # Those that are not inherited, and whose file is unknown.
+        self.paths: dict[torch.nn.Module, list[str]] = {}  # The files of the other models that are not inherited.
         self.has_pack_code = False  # It has met a function or an object of a pack.
         self._lineage = lineage
         self._items = lineage.items
@@ -216,7 +217,9 @@ class Describer:
         # The lineage of an inherited model has its files, whose paths differ on another PC.
         files = None if id(patcher.model) in self._inherited else _list_loaded_files(patcher)
         self._add_all("model", [name, files, self._inherited.get(id(patcher.model))])
-        if not files and id(patcher.model) not in self._inherited:
+        if files:
+            self.paths[patcher.model] = list(map(str, files)) if isinstance(files, list) else [files]
+        elif id(patcher.model) not in self._inherited:
             self.models.append(patcher.model)
         self._seen[id(patcher.model)] = patcher.model
         self.add({path: value for path, value in state.items() if path not in IGNORED_PATHS})

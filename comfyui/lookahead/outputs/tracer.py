@@ -28,6 +28,7 @@ from ..core.queued import Inputs, Outputs
 from ..variables.usage import OwnVariables
 from . import absent, description, lineage, model_changes
 from .description import Describer, ReceivedModels
+from .kept_models import KeptModels
 from .lineage import Lineage, Traced
 from .model_changes import Change, Place, Snapshot
 from .replaced_code import ReplacedCode
@@ -58,6 +59,7 @@ class Tracer:
         self.call_keys = call_keys
         self._read_prompt = read_prompt
         self._stamp_files = stamp_files
+        self._kept_models = KeptModels(stamp_files)
         self._changes: weakref.WeakKeyDictionary[torch.nn.Module, dict[Place, Change]] = weakref.WeakKeyDictionary()
         self._weights: weakref.WeakKeyDictionary[torch.nn.Module, list[list[float]]] = weakref.WeakKeyDictionary()
 
@@ -168,7 +170,20 @@ class Tracer:
             describer.add_outputs(listed)
             made.has_pack_code |= describer.has_pack_code
             made.weights = [sample for model in describer.models for sample in self._sample_weights(model)]
+            made.sources += self._describe_outdated(cls, inputs, describer)
         return made
+
+    def _describe_outdated(self, cls: Any, inputs: Inputs, describer: Describer) -> list[Lineage]:
+        """A key has the present stamps of a node's files, so a model from before their change needs the old ones."""
+        outdated = {}
+        for model in (*describer.models, *describer.paths):
+            given = itertools.chain.from_iterable(list_visible(cls, inputs).values())
+            outdated.update(self._kept_models.find_outdated(model, describer.paths.get(model, ()), given))
+        if not outdated:
+            return []
+        described = Lineage(f"{cls.__name__}, which keeps its model from before a change of {min(outdated)}")
+        Describer(described).add_data(outdated)
+        return [described]
 
     def _sample_weights(self, model: torch.nn.Module) -> list[list[float]]:
         """The first samples stay, because a pack may return a cached model into which a LoRA has been merged."""

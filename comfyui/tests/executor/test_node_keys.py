@@ -108,6 +108,26 @@ class Keys(Traced):
         cleared = self.run_patch(lambda model: model.model_options.pop("dtype"), of_cluster)
         self.assertEqual(self.compare(cleared, self.run_patch(lambda _: None, of_cluster)), "patch")
 
+    def test_a_loaders_kept_model_differs_from_a_new_one_after_a_change_of_its_own_file(self):
+        def loader(name):
+            return kept
+
+        def load_from(path):
+            model = load()
+            model.cached_patcher_init = path and (load, (path,))
+            return model
+
+        stale = "loader, which keeps its model from before a change of a.safetensors"
+        for path, expected in ((None, stale), ("/models/a.safetensors", stale), ("/models/b.safetensors", "")):
+            with self.subTest(path):
+                self.stamps = ["old"]
+                kept = load_from(path)
+                self.assertEqual(self.compare(*(self.run_node(loader, name=["a.safetensors"]) for _ in "12")), "")
+                self.stamps = ["new"]
+                own = self.run_node(loader, name=["a.safetensors"])
+                kept = load_from(path)
+                self.assertEqual(self.compare(own, self.run_node(loader, name=["a.safetensors"])), expected)
+
     def test_hidden_inputs_do_not_count(self):
         self.assertEqual(self.make_key(seed=[1], prompt=[{"a": 1}]), self.make_key(seed=[1], prompt=[object()]))
 
