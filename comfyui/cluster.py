@@ -9,6 +9,7 @@ absent cluster delays neither ComfyUI's start nor its /object_info.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import logging
 import re
@@ -18,7 +19,7 @@ import urllib.parse
 
 from . import connection
 from .endpoint import state as endpoint_state
-from .endpoint import causal_loading, coded_state, precision
+from .endpoint import causal_loading, coded_state, exclusion, precision
 from .client import PATIENCE_SECONDS, Call, Client
 from .errors import ClusterError
 
@@ -397,7 +398,9 @@ class Target:
             needs = self._needs if self._run == run else []
             if not needs or self.owned and not any(covers(n, need) for n in needs):
                 try:
-                    self._await(need, needs, call, run, wanted or self.wanted)
+                    placing = exclusion.leaving_out_failed_gpus if self.owned else contextlib.nullcontext
+                    with placing(wanted or self.wanted) as spec:
+                        self._await(need, needs, call, run, spec)
                 finally:
                     self.waiting, self.is_blocked, self._failed_since = "", False, None
                 self._run, self._needs = run, [*needs, need]

@@ -9,9 +9,9 @@ import threading
 from typing import Any
 
 from . import cluster, page
+from .checking import exclusions, store, workflow_results
 from .checking import installation as checks
 from .checking import state as checking_state
-from .checking import store, workflow_results
 from .deferred import loops
 from .deferred import state as deferred_state
 from .endpoint import machine, offered_files, outage, remote_files, revisions
@@ -96,6 +96,7 @@ def _create_state(server: Any) -> None:
     setup_state.owner_codes = owner_codes.OwnerCodes(terminal.print_secret)
     setup_state.proxy_detector = local_proxy.Detector()
 
+    endpoint_state.list_excluded_gpus = exclusions.list_excluded_gpus
     checking_state.results = workflow_results.Results(server)
     checking_state.stores = store.Stores()
     lookahead_state.installation = installation.Installation()

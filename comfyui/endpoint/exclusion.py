@@ -1,15 +1,20 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The loaders' hidden input that keeps a model off some PCs or GPUs. Use my other GPUs sets it, to choose one GPU."""
+"""The loaders' hidden input that keeps a model off some PCs or GPUs. Use my other GPUs sets it, to choose one GPU.
+
+Each request for a deployment also leaves out the GPUs that have failed a check.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from typing import Any
 
 from ..errors import ClusterError
+from . import state as endpoint_state
 
 INPUTS: dict[str, Any] = {"excludes": ("STRING", {})}  # NODE or NODE/DEVICE on each line
 MAX_NAME_CHARACTERS = 52  # before the suffix; a deployment's name has at most 63, and the second of a pair adds 4
@@ -22,6 +27,21 @@ def spec_of(excludes: str) -> dict[str, Any]:
 def is_excluded(excludes: Collection[str], node: str, device: str = "") -> bool:
     """Returns whether a spec's excludes name a node, or that device of it."""
     return node in excludes or f"{node}/{device}" in excludes
+
+
+@contextlib.contextmanager
+def leaving_out_failed_gpus(spec: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yields a spec without the GPUs that have failed a check, and names them if the cluster refuses that spec."""
+    excludes = spec.get("excludes") or []
+    failed = [name for name in endpoint_state.list_excluded_gpus() if not is_excluded(excludes, *name.split("/", 1))]
+    try:
+        yield {**spec, "excludes": [*excludes, *failed]} if failed else spec
+    except ClusterError as error:
+        if failed and (error.code == "bad_request" or error.details.get("feasible") is False):
+            cause = f"distorch has left out {' and '.join(failed)} after a failed check"
+            fix = 'Repair that GPU and press "Check again" in the distorch tab, or press "Use it anyway" there'
+            error.args = (f"{str(error).rstrip('.')}. {cause}. {fix}",)
+        raise
 
 
 def exclude_all_but(name: str, listed: dict[str, Any]) -> list[str]:

@@ -8,6 +8,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
     from ..cluster import Cluster
     from .machine import Machine
     from .offered_files import OfferedFiles
@@ -16,6 +18,7 @@ if TYPE_CHECKING:
     from .revisions import Revisions
 
 cluster: Cluster
+list_excluded_gpus: Callable[[], Sequence[str]]  # They have failed a check. It may raise ClusterError.
 machine: Machine
 nodes_with_text: set[str]  # The ids of the nodes below which late.show has left a text.
 offered_files: OfferedFiles

@@ -99,6 +99,7 @@ class Worker:
         self._questions = Questions(self.report)
         self._client = None if self._is_direct else PipeClient(setup["certificate"], self._questions)
         endpoint_state.cluster.fixed_client = self._client
+        endpoint_state.list_excluded_gpus = list  # ComfyUI's relay leaves them out.
         allows_all_nodes = setup.get("allows_all_nodes") is True
         self._gate = Gate(self._send_control, job_thread, allows_all_nodes) if job_thread else None
         known_classes = set(nodes.NODE_CLASS_MAPPINGS)

@@ -18,6 +18,7 @@ from prompts import plan
 
 from comfyui import remote
 from comfyui.cluster import Target
+from comfyui.endpoint import state as endpoint_state
 from comfyui.errors import ClusterError
 from comfyui.forwards import replicas
 from comfyui.forwards import state as forwards_state
@@ -191,6 +192,14 @@ class Relays(unittest.TestCase):
         self.assertEqual([reply["call"] for reply in replies], [7])
         self.assertEqual(replies[0]["error"]["code"], "internal")
         self.assertIn("KeyError('replica')", replies[0]["error"]["text"])
+
+    def test_a_childs_deployment_leaves_out_a_failed_gpu_as_comfyuis_does(self):
+        self.enterContext(mock.patch.object(endpoint_state, "list_excluded_gpus", lambda: ["attic/cuda:1", "loft"]))
+        client = mock.Mock(**{"call.return_value": b"{}"})
+        request = {"call": 7, "method": "POST", "path": "/v1/deployments", "headers": {}, "timeout": 30, "patience": 0}
+        relay.Relay(lambda: client, mock.Mock()).start(request, b'{"spec": {"excludes": ["attic"]}}', mock.Mock())
+        case.join_threads("distorch-relay")
+        self.assertEqual(client.call.call_args.args[2], b'{"spec": {"excludes": ["attic", "loft"]}}')
 
 
 class FixedDecisions:

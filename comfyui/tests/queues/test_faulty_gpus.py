@@ -6,8 +6,8 @@
 import unittest
 
 import script
-from rig import NEW_SETUP, SWITCH_ON, Rig
-from rig.workflows import STEPS, find_seed, make_prompt, make_sampler, node
+from rig import NEW_SETUP, SWITCH_ON, THIS_PC, Rig
+from rig.workflows import MODEL, STEPS, find_seed, make_prompt, make_sampler, node
 
 
 class FaultyGPU:
@@ -91,7 +91,18 @@ class FaultyGPU:
 
 
 class FaultyGuest(FaultyGPU, unittest.TestCase):
-    pass
+    def test_distorchs_loader_leaves_it_out_even_without_the_switch(self):
+        self.fault.write_text("1.01 after an update")
+        chosen = self.comfyui.run(make_prompt(), distorch_run_on=self.rig.helper)
+        self.assertEqual((chosen.local_steps, chosen.cluster_steps), (STEPS, 0), "its agent must not take over")
+        self.read_exclusion()
+        self.rig.write_settings({})
+        self.addCleanup(self.rig.write_settings, SWITCH_ON)
+        loader = node("DistorchLoadDiffusionModel", model=MODEL, dtype="f32", virtual_vram_gb=0.0, allocation="")
+        self.assertIn(f"Made on {THIS_PC} in", self.comfyui.run(make_prompt(model=loader)).text)
+        loader["inputs"]["run_on"] = self.rig.helper
+        error = self.comfyui.run(make_prompt(model=loader)).messages["execution_error"]["exception_message"]
+        self.assertRegex(error, f"left out {self.rig.helper} after a failed check.*Use it anyway")
 
 
 class FaultySecondGPU(FaultyGPU, unittest.TestCase):

@@ -40,7 +40,8 @@ def decide(state: State, running: Running, event: events.GPUChosen) -> None:
         if earlier := state.jobs.get(running.item.plan.key):
             jobs.drop(state, earlier, "the user has chosen a GPU for its prompt")
         state.outbox.tick_soon()
-    is_awaited = event.gpu is not None and event.gpu.takes_direct_jobs and name not in state.household.others
+    is_listed = name in state.household.others or name in state.household.excluded
+    is_awaited = event.gpu is not None and event.gpu.takes_direct_jobs and not is_listed
     if is_awaited and state.now - running.chosen_since < LISTING_SECONDS:
         state.outbox.add(Decision(Choice.WAIT, f"{name} is not listed yet"))
         return

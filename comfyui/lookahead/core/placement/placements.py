@@ -72,6 +72,8 @@ def _choose(state: State, running: Running, job: Job | None, household: Househol
     plan = running.item.plan
     run_on = running.item.run_on
     route = running.route
+    # A GPU may have failed its check since the prompt has read the list.
+    household = dataclasses.replace(household, excluded=(*household.excluded, *state.household.excluded))
     if plan.mode is not Mode.SHARED and not run_on:
         if job is not None:
             return _place_job(job)

@@ -8,13 +8,14 @@ It keeps the forwards' answers.
 
 from __future__ import annotations
 
+import json
 import re
 import threading
 import time
 from collections.abc import Callable
 
 from ....client import Call, Client
-from ....endpoint import faults
+from ....endpoint import exclusion, faults
 from ....errors import ClusterError, Unreachable
 from ...protocol import messages
 from ...protocol.messages import BRANCH_HEADER, KEY_HEADER, UNSTORED_HEADER, WITHHOLD_HEADER
@@ -95,6 +96,13 @@ class Relay:
         route = f"{request['method']} {request['path'].partition('?')[0]}"
         if not ALLOWED.fullmatch(route):
             raise ClusterError(f"a node that runs before its prompt's turn may not use {route}", "forbidden")
+        if route != "POST /v1/deployments":
+            return self._call(request, body, headers, call)
+        fields = json.loads(body)
+        with exclusion.leaving_out_failed_gpus(fields["spec"]) as spec:
+            return self._call(request, json.dumps({**fields, "spec": spec}).encode(), headers, call)
+
+    def _call(self, request: messages.Request, body: bytes, headers: dict[str, str], call: Call) -> bytes:
         client = self._find_client()
         answer: bytes = client.call(
             request["method"], request["path"], body, headers, request["timeout"], request["patience"], call
