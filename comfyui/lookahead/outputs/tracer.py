@@ -28,9 +28,9 @@ from ..core.queued import Inputs, Outputs
 from ..variables.usage import OwnVariables
 from . import absent, description, lineage, model_changes
 from .description import Describer, ReceivedModels
-from .kept_models import KeptModels
 from .lineage import Lineage, Traced
 from .model_changes import Change, Place, Snapshot
+from .model_stamps import ModelStamps
 from .replaced_code import ReplacedCode
 
 log = logging.getLogger("distorch")
@@ -59,7 +59,7 @@ class Tracer:
         self.call_keys = call_keys
         self._read_prompt = read_prompt
         self._stamp_files = stamp_files
-        self._kept_models = KeptModels(stamp_files)
+        self._model_stamps = ModelStamps(stamp_files)
         self._changes: weakref.WeakKeyDictionary[torch.nn.Module, dict[Place, Change]] = weakref.WeakKeyDictionary()
         self._weights: weakref.WeakKeyDictionary[torch.nn.Module, list[list[float]]] = weakref.WeakKeyDictionary()
 
@@ -178,7 +178,7 @@ class Tracer:
         outdated = {}
         for model in (*describer.models, *describer.paths):
             given = itertools.chain.from_iterable(list_visible(cls, inputs).values())
-            outdated.update(self._kept_models.find_outdated(model, describer.paths.get(model, ()), given))
+            outdated.update(self._model_stamps.find_outdated(model, describer.paths.get(model, ()), given))
         if not outdated:
             return []
         described = Lineage(f"{cls.__name__}, which keeps its model from before a change of {min(outdated)}")

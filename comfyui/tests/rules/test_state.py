@@ -47,7 +47,10 @@ EXCEPTIONS = {
         "recording/recorder.py:OUTSIDE",
     ),
     "it is the time of ComfyUI's start": ("lookahead/driver/planning/sources.py:START_TIME",),
-    "a child sets it once, at its start": ("lookahead/child/worker.py:sharing.Sharing.is_enabled",),
+    "a child sets it once, at its start": (
+        "lookahead/child/worker.py:endpoint_state.list_excluded_gpus",
+        "lookahead/child/worker.py:sharing.Sharing.is_enabled",
+    ),
 }
 # The calls that may make a constant. The result of any other call counts as state.
 CONSTANT_CALLS = re.compile(

@@ -276,9 +276,8 @@ class Speed(Videos):
         self.expect_times(26, 4)
 
         def make():
-            return self.prompt(
-                0, lora=node("OtherStack", model=["model", 0]), sampler=sampler(model=["lora", 0], seed=self.now, latent_image=["latent", 0])
-            )
+            patched = sampler(model=["lora", 0], seed=self.now, latent_image=["latent", 0])
+            return self.prompt(0, lora=node("OtherStack", model=["model", 0]), sampler=patched)
 
         self.assertEqual([self.run_image(make()), self.run_image(make())], [ATTIC] * 2)
         self.assertEqual([(job.purpose, job.is_direct) for job in self.list_sent()], [(Purpose.ROUTED, False)])

@@ -15,7 +15,7 @@ from ...prompts import graph
 from ..variables.loaded_models import name_file
 
 
-class KeptModels:
+class ModelStamps:
     """Only the thread that executes nodes uses it."""
 
     def __init__(self, stamp_files: Callable[[graph.Node], Any]) -> None:
