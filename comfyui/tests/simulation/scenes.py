@@ -33,7 +33,9 @@ PHASES = {"idle": 0.0, "loading": 1.0, "sampling": 2.0, "decoding": 4.2}
 # These are the arguments of each scene.
 SLOWED_QUEUES = tuple(itertools.product(CHILDREN, (4, 20), (2.5, 4, 10), (2, 4, 6)))
 RESTARTS = tuple(itertools.product((1.0, 4.9), (0, 5, PAUSE_SECONDS)))
-FREEZES = tuple(itertools.product(PROCESSES, ROUTES, PHASES))
+FREEZES = tuple(  # Speed alone gives no image to an agent.
+    case for case in itertools.product(PROCESSES, ROUTES, PHASES) if case[:2] != ("agent", "faster GPU")
+)
 FROZEN_STARTS = (
     *(("direct child", route, "starting") for route in ROUTES),
     *(("guest", route, "relaying child starts") for route in ROUTES),
@@ -109,7 +111,10 @@ def _choose_other_gpu(world):
 def _prepare_route(world, route):
     """Has both GPUs timed. Returns the prompts that then use the other GPU by a route."""
     world.run_queue(make_queue("earlier", [MODEL] * 6))
+    if route == "picked image":
+        _choose_other_gpu(world)
     run_singles(world, "single", 2)
+    world.settings = world.household.settings
     world.wait(PAUSE_SECONDS)
     if route == "menu":
         _choose_other_gpu(world)
