@@ -72,6 +72,8 @@ def _choose(state: State, running: Running, job: Job | None, household: Househol
     plan = running.item.plan
     run_on = running.item.run_on
     route = running.route
+    # A GPU may have failed its check since the prompt has read the list.
+    household = dataclasses.replace(household, excluded=(*household.excluded, *state.household.excluded))
     if plan.mode is not Mode.SHARED and not run_on:
         if job is not None:
             return _place_job(job)
@@ -96,7 +98,7 @@ def _place_together(state: State, plan: Plan, engine: Engine, household: Househo
     sharing = Sharing(
         numerics=route_times.choose_numerics(state, plan, engine),
         keeps_parts=is_video,
-        has_single_forwards=plan.is_video and route_times.find_work(state, plan).forwards_per_step == 1,
+        has_single_forwards=plan.is_video and route_times.count_forwards(state, plan) == 1,
     )
     return dataclasses.replace(place_on_agent(plan, "", household), sharing=sharing)
 
