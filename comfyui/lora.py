@@ -17,6 +17,7 @@ import weakref
 import torch
 
 from .errors import ClusterError
+from .lru import LRU
 from .recording import is_remote
 from .endpoint.uploads import WeightFile
 
@@ -100,17 +101,15 @@ class Digests:
     LIMIT = 32
 
     def __init__(self):
-        self._known = {}
+        self._known = LRU(self.LIMIT)
 
     def of(self, lora: LoRA) -> str:
         key = tuple(p.same() for p in lora.patches)
         tensors = [t for p in lora.patches for t in p.tensors.values()]
         if key in self._known:
-            value, refs = self._known[key]
+            value, refs = self._known.use(key)
             if all(r() is t for r, t in zip(refs, tensors)):
                 return value
-        while len(self._known) >= self.LIMIT:
-            self._known.pop(next(iter(self._known)))
         value = lora.to_file().digest
         self._known[key] = (value, [weakref.ref(t) for t in tensors])
         return value

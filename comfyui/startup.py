@@ -23,11 +23,12 @@ from .host import borrowing, console, entries, heap, input_copies, interrupt, ru
 from .host import state as host_state
 from .lookahead import installation
 from .lookahead import state as lookahead_state
+from .lru import LRU
 from .models import cfg_split, mmproj
 from .models import state as models_state
 from .node_classes import quality_timer
 from .node_classes import state as node_classes_state
-from .recording import api, blobs, dirty_flags, guards, overrides, reading, reuse, snapshots
+from .recording import ahead, api, blobs, dirty_flags, guards, overrides, reading, reuse, snapshots
 from .recording import state as recording_state
 from .sampling import known_code
 from .sampling import state as sampling_state
@@ -72,7 +73,7 @@ def _create_state(server: Any) -> None:
     endpoint_state.waiter = outage.Waiter()
 
     recording_state.brought_files = blobs.BroughtFiles()
-    recording_state.changing_inputs = {}
+    recording_state.changing_inputs = LRU(ahead.MAX_KNOWN_GRAPHS)
     recording_state.code_snapshots = guards.CodeSnapshots()
     recording_state.collector = api.Collector()
     recording_state.downloads = reading.Downloads()

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ..client import Call
 from ..errors import ClusterError
+from ..lru import LRU
 from ..wire import Malformed
 from . import state as forwards_state
 
@@ -95,7 +96,7 @@ class _Deployment:
         self._listed: list[dict[str, Any]] = []
         self.copy_progress = ""  # of the model's background copies, as of the latest list
         self._sent: dict[bool, tuple[float, int]] = {}  # time and Demand.ready of the last request, by any_class
-        self._measured: dict[int, dict[str, collections.deque[float]]] = {}  # by size, the latest last, and by name
+        self._measured: LRU[int, dict[str, collections.deque[float]]] = LRU(MAX_SIZES)  # by size and name
         # Independent forwards that ran without an on-demand replica. As many are expected to follow, so that many
         # short batches or queues justify a replica as a long one does (the ski rental rule).
         self._missed = 0
@@ -143,11 +144,9 @@ class _Deployment:
     def record(self, stage: _Stage, size: int, seconds: float) -> None:
         """Adds the computing time of a forward whose output has size bytes."""
         with self._lock:
-            times = self._measured[size] = self._measured.pop(size, {})
+            times = self._measured[size] = self._measured.get(size, {})
             name = stage.device if any(r["name"] == stage.device for r in self._listed) else stage.node
             times.setdefault(name, collections.deque(maxlen=SAMPLES)).append(seconds)
-            if len(self._measured) > MAX_SIZES:
-                del self._measured[next(iter(self._measured))]
 
     def replicas(self) -> list[Replica]:
         """Returns the replicas, with times for the latest size. Unmeasured ones get the others' mean correction."""

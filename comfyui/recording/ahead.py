@@ -12,6 +12,7 @@ from collections.abc import Callable, Hashable
 
 import torch
 
+from ..lru import LRU
 from . import calls
 from .graph import Graph
 
@@ -84,8 +85,8 @@ class Predictor:
         """
         self._known = {} if known is None else known
         # By digest: the latest graph, and the inputs that have changed. None means that it was seen only once.
-        self._graphs: dict[str, tuple[Graph, set[int] | None]] = {}
-        self._successors: dict[str, str] = {}
+        self._graphs: LRU[str, tuple[Graph, set[int] | None]] = LRU(MAX_GRAPHS)
+        self._successors: LRU[str, str] = LRU(MAX_GRAPHS)
         self._last = ""
         # Predictions are made in any case, but are sent only if the previous one was right.
         self.is_reliable = True
@@ -104,18 +105,12 @@ class Predictor:
         if prediction is not None and prediction.graph is not None:
             self.is_reliable = is_right
         origins = find_input_origins(graph)
-        previous, changing = self._graphs.pop(graph.digest, (None, self._known.get(origins)))
+        previous, changing = self._graphs.get(graph.digest, (None, self._known.get(origins)))
         if previous is not None and (changing is None or not is_right):
             changing = (changing or set()) | find_changed_inputs(previous, graph)
-            if len(self._known) >= MAX_KNOWN_GRAPHS:
-                self._known.clear()
             self._known[origins] = changing
         self._graphs[graph.digest] = graph, changing
         self._successors[self._last], self._last = graph.digest, graph.digest
-        if len(self._graphs) > MAX_GRAPHS:
-            oldest = next(iter(self._graphs))
-            del self._graphs[oldest]
-            self._successors.pop(oldest, None)
         return is_right
 
 

@@ -20,6 +20,7 @@ import torch
 from .. import wire
 from ..client import Call, Client, digest
 from ..endpoint import uploads
+from ..lru import LRU
 from . import api, calls
 from . import state as recording_state
 from .ahead import is_equal
@@ -199,11 +200,11 @@ class BundledInputs:
     """Collects the small inputs that have been constant in a branch's forwards in one blob, named by their indices."""
 
     def __init__(self) -> None:
-        self._constant: dict[str, Blob] = {}  # by the digest of a recent graph
+        self._constant: LRU[str, Blob] = LRU(REMEMBERED_FORWARDS)  # by the digest of a recent graph
 
     def choose(self, graph: Graph, kept: dict[int, Blob]) -> Blob | None:
         """Returns the bundle of a forward, if it is worth one, and remembers the forward."""
-        before = self._constant.pop(graph.digest, None)
+        before = self._constant.get(graph.digest)
         if before is None:
             small = {str(i): given.data for i, given in enumerate(graph.inputs) if 0 < len(given.data) < MIN_KEPT_BYTES}
         else:
@@ -212,7 +213,5 @@ class BundledInputs:
         if len(small) < MIN_BUNDLED_INPUTS and size < MIN_BUNDLED_BYTES:
             small = {}
         bundle = self._constant[graph.digest] = before if before and len(small) == len(before.tensors) else Blob(small)
-        if len(self._constant) > REMEMBERED_FORWARDS:
-            del self._constant[next(iter(self._constant))]
         fits = size + sum(len(blob.read("data")) for blob in kept.values()) <= MAX_KEPT_BYTES
         return bundle if before and small and fits else None

@@ -24,6 +24,7 @@ from ..endpoint import uploads
 from ..errors import Cancelled, ClusterError
 from ..forwards import state as forwards_state
 from ..host import interrupt
+from ..lru import LRU
 from . import blobs, pack_weights
 from . import state as recording_state
 from .ahead import FirstStepPredictor, Prediction, Predictor
@@ -53,25 +54,23 @@ class RecordedTarget(Target):
         super().__init__(target.cluster, target.name, target.model, target.wanted)
         self.kind = part
         self._graphs_lock = threading.Lock()
-        self._graphs: dict[str, GraphBlob] = {}  # by Graph.digest, the most recently used last
+        self._graphs: LRU[str, GraphBlob] = LRU(MAX_GRAPHS)  # by Graph.digest
         self._in_use: set[str] = set()  # those of the current run
         self.takes_bundles: bool | None = None  # of inputs; None until the coordinator is asked in this run
 
     def remember(self, graph: Graph) -> GraphBlob:
         """Adds a graph to the next request for a deployment, and returns its blob."""
         with self._graphs_lock:
-            blob = self._graphs.pop(graph.digest) if graph.digest in self._graphs else GraphBlob(graph)
+            blob = self._graphs[graph.digest] if graph.digest in self._graphs else GraphBlob(graph)
             self._graphs[graph.digest] = blob
             self._in_use.add(graph.digest)
-            if len(self._graphs) > MAX_GRAPHS:
-                del self._graphs[next(iter(self._graphs))]
             return blob
 
     def drop_graphs(self, is_dropped: Callable[[GraphBlob], bool]) -> bool:
         """Forgets graphs. Returns whether there were any."""
         with self._graphs_lock:
             count = len(self._graphs)
-            self._graphs = {key: blob for key, blob in self._graphs.items() if not is_dropped(blob)}
+            self._graphs.remove_if(lambda _, blob: is_dropped(blob))
             return len(self._graphs) < count
 
     def drop_earlier_graphs(self, is_dropped: Callable[[GraphBlob], bool] = bool) -> bool:

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import torch
 
 from ..host import provenance
+from ..lru import LRU
 from .graph import Value
 from .tensors import Remote, root_of
 
@@ -356,15 +357,13 @@ class CodeSnapshots:
     """A cache of snapshots by their sources."""
 
     def __init__(self) -> None:
-        self._cache: dict[frozenset[Function | type], CodeSnapshot] = {}
+        self._cache: LRU[frozenset[Function | type], CodeSnapshot] = LRU(MAX_CODE_SNAPSHOTS)
 
     def take(self, sources: Iterable[Function | type]) -> CodeSnapshot:
         """Returns a current snapshot of functions and classes. Equal blocks share one."""
         key = frozenset(sources)
-        found = self._cache.get(key)
+        found = self._cache.use(key)
         if found is None or not found.is_current():
-            if len(self._cache) >= MAX_CODE_SNAPSHOTS:
-                self._cache.clear()
             found = self._cache[key] = CodeSnapshot(key)
         return found
 

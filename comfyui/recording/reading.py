@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import collections
 import contextlib
 import threading
 import weakref
@@ -13,6 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 import torch
 
+from ..lru import LRU
 from . import calls, graph
 from . import state as recording_state
 from .calls import TensorType
@@ -29,8 +29,9 @@ class Downloads:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        # The entries are in LRU order.
-        self._cache: collections.OrderedDict[weakref.ref[Fetch], torch.Tensor] = collections.OrderedDict()
+        self._cache: LRU[weakref.ref[Fetch], torch.Tensor] = LRU(
+            max_bytes=MAX_CACHED_BYTES, count_bytes=lambda data: data.nbytes
+        )
         self._forbidding = 0  # open contexts of forbidden, which threads may leave in any order
 
     @contextlib.contextmanager
@@ -55,15 +56,11 @@ class Downloads:
         """Returns a weight's values, which the caller must not change."""
         key = weakref.ref(fetch)
         with self._lock:
-            if key in self._cache:
-                self._cache.move_to_end(key)
-                return self._cache[key]
+            if (known := self._cache.use(key)) is not None:
+                return known
         data = fetch().detach().to(calls.CPU)
         with self._lock:
             self._cache[key] = data
-            size = sum(t.nbytes for t in self._cache.values())
-            while size > MAX_CACHED_BYTES:
-                size -= self._cache.popitem(last=False)[1].nbytes
         return data
 
 

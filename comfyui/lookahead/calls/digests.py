@@ -11,6 +11,7 @@ import torch
 
 from ... import wire
 from ...forwards import forward_cache
+from ...lru import LRU
 
 MIN_COPY_BYTES = 1 << 20
 MAX_COPY_BYTES = 64 << 20
@@ -45,17 +46,14 @@ class RecentDigests:
     """
 
     def __init__(self) -> None:
-        self._copies: list[_Copy] = []  # The most recently used one is last.
+        self._copies: LRU[str, _Copy] = LRU(max_bytes=MAX_TOTAL_BYTES, count_bytes=lambda copy: len(copy.content))
 
     def compute(self, tensor: torch.Tensor) -> str:
         if not MIN_COPY_BYTES <= tensor.numel() * tensor.element_size() <= MAX_COPY_BYTES:
             return digest_tensor(tensor)
-        index = next((index for index, copy in enumerate(self._copies) if copy.is_copy_of(tensor)), None)
-        if index is None:
+        copy = next((copy for copy in self._copies.values() if copy.is_copy_of(tensor)), None)
+        if copy is None:
             content = b"".join(wire.iterate_data({"": tensor}))
-            self._copies.append(_Copy(tensor.dtype, tensor.shape, content, digest_tensor(tensor)))
-        else:
-            self._copies.append(self._copies.pop(index))
-        while sum(len(copy.content) for copy in self._copies) > MAX_TOTAL_BYTES:
-            del self._copies[0]
-        return self._copies[-1].digest
+            copy = _Copy(tensor.dtype, tensor.shape, content, digest_tensor(tensor))
+        self._copies[copy.digest] = copy
+        return copy.digest

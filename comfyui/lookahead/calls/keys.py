@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import collections
 import inspect
 import logging
 import sys
@@ -15,6 +14,7 @@ import torch
 
 from ...forwards.call_cache import Call
 from ...host import provenance, speed
+from ...lru import LRU
 from ...sampling import known_code
 from . import model_state, pack_code
 from .description import Describer, NoKey, digest_description
@@ -55,7 +55,7 @@ class Keys:
     def __init__(self, tracker: Tracker) -> None:
         self.tracker = tracker
         self.digests = RecentDigests()
-        self._searches: collections.OrderedDict[Any, Surroundings] = collections.OrderedDict()
+        self._searches: LRU[Any, Surroundings] = LRU(MAX_SEARCHES)
 
     def compute(self, call: Call) -> Key:
         """Returns a call's key, or raises NoKey. It omits the values of ROUNDED_ARGUMENTS."""
@@ -96,12 +96,10 @@ class Keys:
         The cache uses code objects and names, because a node makes new closures and classes each time it runs.
         """
         name = (call.method, frozenset(function.__code__ for function in functions), _name_classes(classes))
-        known = self._searches.pop(name, None)
+        known = self._searches.get(name)
         if known is None or not known.is_current():
             known = Surroundings([call.function, *functions], classes, [call.method.rpartition(".")[2]])
         self._searches[name] = known
-        while len(self._searches) > MAX_SEARCHES:
-            self._searches.popitem(last=False)
         return known
 
 

@@ -33,7 +33,7 @@ def empty_cache(state: State, event: events.CacheEmptied) -> None:
     state.workflows.reset()
     if not event.is_partial:
         state.own_models = Loaded()
-        state.origins.cached = {}
+        state.origins.cached.clear()
     state.routing.loaded = {}
     state.backoffs.clear(Attempt.ADOPTION, Attempt.EQUAL_INPUTS)  # A model that a node had changed is loaded again.
     if (state.deferred_free is not None or state.latest is None) and not event.has_replaced_files:

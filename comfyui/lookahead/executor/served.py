@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 from typing import Any, NamedTuple
 
+from ...lru import LRU
 from ...prompts.graph import Link, Prompt, ancestors, describe_node, links
 from ...prompts.plan import CHAINING_CLASSES, Plan, is_chained
 
@@ -28,7 +29,7 @@ class _Holder(NamedTuple):
 
 class Served:
     def __init__(self) -> None:
-        self._holders: dict[Any, _Holder] = {}  # by key, the oldest first
+        self._holders: LRU[Any, _Holder] = LRU(MAX_KEYS)  # by key
         self._prompt: Prompt = {}  # the nodes that the running prompt needs, each after its ancestors
         self._links: set[Link] = set()
         self._before_chained: set[str] = set()
@@ -93,4 +94,3 @@ class Served:
                 carriers.add(node)
             if sockets or node in carriers:
                 self._holders[key] = _Holder(sockets, node in carriers)
-        self._holders = dict(list(self._holders.items())[-MAX_KEYS:])

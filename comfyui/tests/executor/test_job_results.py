@@ -128,6 +128,7 @@ class Transport(unittest.TestCase):
 
     def test_a_text_that_each_job_names_is_never_evicted(self):
         self.enterContext(mock.patch.object(answers, "MAX_RECENT_PARTS", 2))
+        self.setUp()
         self.send(1, "negative", is_reusable=True)
         for name in ("first", "second", "third"):
             self.begin_job()

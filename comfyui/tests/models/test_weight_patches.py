@@ -100,7 +100,7 @@ class Reads(unittest.TestCase):
         self.fetch.assert_called_once()
 
     def test_cache_is_bounded(self):
-        with mock.patch.object(reading, "MAX_CACHED_BYTES", 1 << 20):
+        with mock.patch.object(recording_state.downloads._cache, "max_bytes", 1 << 20):
             exporting.download([self.weight, self.weight])
         self.assertEqual(self.fetch.call_count, 2)
 

@@ -17,7 +17,7 @@ from comfyui.lookahead.reasons import Reason
 
 # Packages and root modules, the lowest layer first. A module may import its own layer and lower ones.
 LAYERS = (
-    "boundary confinement errors prestartup_script sentences wire",
+    "boundary confinement errors lru prestartup_script sentences wire",
     "host refuse",
     "prompts",
     "endpoint client cluster connection discovery late same sharing",

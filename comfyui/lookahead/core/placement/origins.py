@@ -12,6 +12,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
+from ....lru import LRU
 from ....prompts import graph
 from ....prompts.plan import Plan
 from ..gpus import Household
@@ -98,16 +99,16 @@ class Origins:
     def __init__(self) -> None:
         self.is_restored = False
         self.has_changed = False  # Since the last call of export.
-        self.cached: dict[str, Origin] = {}  # By digest: the origins of the results that ComfyUI's cache may have.
+        self.cached: LRU[str, Origin] = LRU(MAX_CACHED)  # By digest: those of the results that ComfyUI may have cached.
         self.cached_members: dict[str, set[str]] = {}  # The same digests have the GPUs that have answered.
         self._salt = ""
-        self._by_sampling: dict[str, Origin] = {}
+        self._by_sampling: LRU[str, Origin] = LRU(MAX_ORIGINS)
         self._known: set[Origin] = set()
 
     def restore(self, stored: StoredOrigins) -> None:
         self.is_restored = True
         self._salt = stored.salt
-        self._by_sampling = {**stored.by_sampling, **self._by_sampling}
+        self._by_sampling.update({**stored.by_sampling, **self._by_sampling})
         self._known = set(self._by_sampling.values())
 
     def export(self) -> StoredOrigins:
@@ -118,18 +119,12 @@ class Origins:
         return self._by_sampling.get(digest[:DIGEST_CHARACTERS])
 
     def record(self, digest: str, origin: Origin) -> None:
-        self._by_sampling.pop(digest[:DIGEST_CHARACTERS], None)
         self._by_sampling[digest[:DIGEST_CHARACTERS]] = origin
         self._known.add(origin)
         self.has_changed = True
-        if len(self._by_sampling) > MAX_ORIGINS:
-            del self._by_sampling[next(iter(self._by_sampling))]
 
     def note_cached(self, digest: str, origin: Origin, members: set[str]) -> None:
-        self.cached.pop(digest, None)
         self.cached[digest] = origin
-        if len(self.cached) > MAX_CACHED:
-            del self.cached[next(iter(self.cached))]
         self.cached_members = {key: gpus for key, gpus in self.cached_members.items() if key in self.cached}
         self.cached_members[digest] = members
 

@@ -12,6 +12,7 @@ import statistics
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from ....lru import LRU
 from ....prompts.plan import Plan
 from ..timing.estimates import Estimates, Subject
 from ..timing.pace import Loaded
@@ -34,7 +35,7 @@ class Routing:
         self.start = 0.0  # The time of ComfyUI's start.
         self.listing_end = math.inf  # After this time, no prompt waits for the first list of the cluster's GPUs.
         self.queue_position = 0  # The number of prompts of the present queue that have begun.
-        self.readings: dict[Subject, Reading] = {}  # The latest one is last.
+        self.readings: LRU[Subject, Reading] = LRU(MAX_SUBJECTS)
         self.requests: dict[Subject, Reading] = {}  # Those without an answer yet.
         self.loaded: dict[str, Loaded] = {}  # By place: the models that ComfyUI's replaced loaders have there.
         self.homes: dict[str, str] = {}  # By Plan.shape: the GPU that computes in place of ComfyUI, which cannot.
@@ -46,9 +47,7 @@ class Routing:
 
     def answer(self, now: float, subject: Subject, estimates: Estimates) -> None:
         if (request := self.requests.pop(subject, None)) is not None:
-            self.readings.pop(subject, None)
             self.readings[subject] = request._replace(estimates=estimates, answer_seconds=now - request.time)
-            self.readings = dict(list(self.readings.items())[-MAX_SUBJECTS:])
 
     @property
     def is_before_first_prompt(self) -> bool:

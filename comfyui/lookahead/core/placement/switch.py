@@ -7,9 +7,9 @@ and whether it has returned to ComfyUI because they made it slower.
 
 from __future__ import annotations
 
-import collections
 import dataclasses
 
+from ....lru import LRU
 from ....prompts import graph
 from ....prompts.plan import Mode, Plan
 from ...reasons import Reason
@@ -59,7 +59,7 @@ class Switch:
     def __init__(self, outbox: Outbox, table: Backoffs) -> None:
         self._backoffs = table
         self._outbox = outbox
-        self._workflows: collections.OrderedDict[frozenset[str], _Workflow] = collections.OrderedDict()
+        self._workflows: LRU[frozenset[str], _Workflow] = LRU(MAX_WORKFLOWS)
         self._clean_classes = {SAGE_NODE}  # and those that a confined child has run to their end
         self._times: dict[str, tuple[Plan, float, float]] = {}  # the running queue's sums of record_times, by Plan.kind
 
@@ -68,10 +68,7 @@ class Switch:
 
     def _use(self, plan: Plan) -> _Workflow:
         """Returns an entry that may be changed, and evicts the least recently changed one."""
-        workflow = self._workflows.setdefault(plan.files, _Workflow())
-        self._workflows.move_to_end(plan.files)
-        if len(self._workflows) > MAX_WORKFLOWS:
-            self._workflows.popitem(last=False)
+        workflow = self._workflows[plan.files] = self._find(plan)
         return workflow
 
     def is_warm(self, plan: Plan, gpu: str) -> bool:

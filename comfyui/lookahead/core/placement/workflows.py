@@ -9,6 +9,7 @@ import dataclasses
 from collections.abc import Sequence
 from typing import Any
 
+from ....lru import LRU
 from ....prompts.plan import Plan
 from ..gpus import Candidates
 
@@ -65,21 +66,19 @@ class Workflow:
 
 class Workflows:
     def __init__(self) -> None:
-        self.known: dict[Models, Workflow] = {}  # The most recently used one is last.
+        self.known: LRU[Models, Workflow] = LRU(MAX_WORKFLOWS)
         self.latest = Workflow()  # That of the running prompt, or of the last one.
         self.own = self.latest  # That of the latest prompt without a job. Its first replica takes no jobs.
 
     def select(self, plan: Plan) -> None:
         """Makes a prompt's workflow the latest."""
         before = self.latest
-        self.latest = self.known.pop(plan.models, Workflow())
+        self.latest = self.known.get(plan.models, Workflow())
         self.known[plan.models] = self.latest
         self.latest.weights = plan.weights
         self.latest.sampler_count = len(set(plan.loaders.values()))
         if self.latest is not before and not self.latest.candidates.is_loaded:  # It may be placed again.
             self.latest.forget_placement(before.candidates.spare_count)
-        if len(self.known) > MAX_WORKFLOWS:
-            del self.known[next(iter(self.known))]
 
     def leave(self) -> None:
         """Notes that the running prompt uses ComfyUI's own models."""
@@ -87,7 +86,7 @@ class Workflows:
         self.own = self.latest
 
     def reset(self) -> None:
-        self.known = {models: workflow for models, workflow in self.known.items() if workflow is self.latest}
+        self.known.remove_if(lambda _, workflow: workflow is not self.latest)
         self.latest.forget_placement(self.latest.candidates.spare_count)
 
     def find_candidates(self, plan: Plan) -> Candidates:

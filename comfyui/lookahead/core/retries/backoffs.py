@@ -10,6 +10,7 @@ import math
 from collections.abc import Callable, Hashable
 from typing import NamedTuple
 
+from ....lru import LRU
 from ....prompts.plan import Plan
 from . import failures
 from .failures import Failure
@@ -153,14 +154,14 @@ class Backoffs:
     def __init__(self, read_now: Callable[[], float]) -> None:
         """read_now returns the time by which backoffs expire."""
         self._read_now = read_now
-        self._table: dict[Attempt, dict[Scope, Backoff]] = {attempt: {} for attempt in Attempt}
+        self._table: dict[Attempt, LRU[Scope, Backoff]] = {attempt: LRU(MAX_SCOPES) for attempt in Attempt}
 
     def count(self, scope: Scope, cause: Failure | str) -> bool:
         """Records a failure, or a clause about one. Returns whether the scope is suspended now."""
         now = self._read_now()
         failure = Failure("", cause, "") if isinstance(cause, str) else cause
         rows = self._table[scope.attempt]
-        earlier = rows.pop(scope, Backoff(failure, now, now, 0, 0))
+        earlier = rows.get(scope, Backoff(failure, now, now, 0, 0))
         repeats = earlier.identical if earlier.cause.is_identical(failure) else 0
         if repeats and failure.stage == failures.LOAD and now - earlier.time < REPEATED_LOAD_SECONDS:
             rows[scope] = earlier
@@ -169,8 +170,6 @@ class Backoffs:
             doubled = min(policy.max_seconds, 2 * (earlier.expiry - earlier.time))  # Another error is no recovery.
             expiry = now + max(doubled, policy.find_seconds(repeats + 1, earlier.total + 1))
             rows[scope] = Backoff(failure, now, expiry, repeats + 1, earlier.total + 1)
-        if len(rows) > MAX_SCOPES:
-            del rows[next(iter(rows))]
         return self.is_suspended(scope)
 
     def find_cause(self, scope: Scope) -> Failure | None:
@@ -198,5 +197,4 @@ class Backoffs:
     def clear(self, *attempts: Attempt, gpu: str | None = None) -> None:
         """Forgets the failures of some kinds of attempt, on one GPU or on all."""
         for attempt in attempts:
-            rows = self._table[attempt].items()
-            self._table[attempt] = {scope: backoff for scope, backoff in rows if gpu not in (None, scope.gpu)}
+            self._table[attempt].remove_if(lambda scope, _: gpu in (None, scope.gpu))

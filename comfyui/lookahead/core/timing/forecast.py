@@ -16,6 +16,7 @@ import functools
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+from ....lru import LRU
 from ....prompts.plan import Mode, Plan
 from .pace import Change, Pace, SamplerTime
 from .times import Key, Series, StoredTimes, Times
@@ -102,9 +103,9 @@ def forecast_shared_speedup(forwards: int, slowdowns: Sequence[float]) -> float:
 class Forecast:
     def __init__(self) -> None:
         self.times = Times()
-        self._kinds: dict[str, _Kind] = {}  # The most recently measured one is last.
+        self._kinds: LRU[str, _Kind] = LRU(MAX_KINDS)
         self._cluster_seconds: Mapping[frozenset[str], Mapping[str, float]] = {}
-        self._estimated_seconds: dict[str, Mapping[str, float]] = {}  # By Plan.shape and place.
+        self._estimated_seconds: LRU[str, Mapping[str, float]] = LRU(MAX_KINDS)  # By Plan.shape and place.
         self._latest_local_seconds = 0.0  # Of all steps of ComfyUI's latest prompt.
 
     # The following methods learn.
@@ -121,7 +122,6 @@ class Forecast:
     def set_estimated_seconds(self, shape: str, seconds: Mapping[str, float]) -> None:
         """Sets the coordinator's estimate of a prompt at each place that it fits."""
         self._estimated_seconds[shape] = seconds
-        self._estimated_seconds = dict(list(self._estimated_seconds.items())[-MAX_KINDS:])
 
     def forget_replica(self, models: frozenset[str], gpu: str) -> None:
         """Forgets the speed of a lost replica, because it may return on other terms."""
@@ -197,10 +197,8 @@ class Forecast:
         self.times.add(key, Series((max(0.0, value),), pace.last_step, pace, plan.mode is Mode.OTHER_PCS), max_values)
 
     def _use_kind(self, plan: Plan) -> _Kind:
-        kind = self._kinds.pop(plan.kind, _Kind())
+        kind = self._kinds.get(plan.kind, _Kind())
         self._kinds[plan.kind] = kind
-        if len(self._kinds) > MAX_KINDS:
-            del self._kinds[next(iter(self._kinds))]
         return kind
 
     # The following methods say what is known.

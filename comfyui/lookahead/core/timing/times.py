@@ -11,6 +11,8 @@ import math
 from collections.abc import Callable, Mapping
 from typing import NamedTuple, cast
 
+from ....lru import LRU
+
 MAX_SERIES = 4000
 
 
@@ -47,7 +49,7 @@ class Times:
     def __init__(self) -> None:
         self.has_changed = False  # Since the last call of export.
         self._devices: dict[str, str] = {}
-        self._series: dict[Key, Series] = {}  # The most recently measured one is last.
+        self._series: LRU[Key, Series] = LRU(MAX_SERIES)
 
     def find(self, gpu: str, work: str, quantity: str) -> Series | None:
         """A tick calls it a hundred times, and a plain tuple is much cheaper to make than an equal Key."""
@@ -55,15 +57,13 @@ class Times:
 
     def add(self, key: Key, measured: Series, max_values: int) -> None:
         """Appends a value. It replaces the stored ones, and an earlier one of the same source."""
-        known = self._series.pop(key, None)
+        known = self._series.get(key)
         earlier: tuple[float, ...] = ()
         if known is not None and not known.is_stored:
             earlier = known.values[:-1] if known.source is measured.source else known.values
         values = (*earlier, *measured.values)[-max_values:]
         self._series[key] = Series(values, measured.time, measured.source, measured.is_lasting)
         self.has_changed |= measured.is_lasting
-        if len(self._series) > MAX_SERIES:
-            del self._series[next(iter(self._series))]
 
     def distrust(self, key: Key) -> None:
         """Treats a series like a stored one: it still gives forecasts, and the next value replaces it."""
@@ -71,7 +71,7 @@ class Times:
             self._series[key] = dataclasses.replace(self._series[key], time=-math.inf)
 
     def forget(self, is_outdated: Callable[[Key], bool]) -> None:
-        self._series = {key: series for key, series in self._series.items() if not is_outdated(key)}
+        self._series.remove_if(lambda key, _: is_outdated(key))
 
     def set_device(self, gpu: str, device: str) -> bool:
         """Forgets the times of a GPU if its name now means other hardware, and then returns True."""
@@ -85,7 +85,7 @@ class Times:
         """Keeps the measurements and devices that this process has already seen."""
         valid = {gpu for gpu, device in stored.devices.items() if self._devices.setdefault(gpu, device) == device}
         restored = {key: Series(values) for key, values in stored.values.items() if key.gpu in valid}
-        self._series = {**restored, **self._series}
+        self._series.update({**restored, **self._series})
 
     def export(self) -> StoredTimes:
         self.has_changed = False

@@ -15,6 +15,8 @@ import zlib
 from collections.abc import Callable
 from typing import IO, TypeVar
 
+from ....lru import LRU
+
 MAX_RAM_BYTES = 16 << 20  # A job keeps this much in RAM even if none is spare.
 MAX_BYTES = 4 << 30  # of one job; no job starts while all jobs together have as much
 MAX_RECENT_BYTES = 128 << 20
@@ -78,22 +80,18 @@ class RecentParts:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        # The bodies are indexed by the revisions of the job's files and the key. The oldest is first.
-        self._bodies: dict[tuple[str, ...], bytes] = {}
+        # The bodies are indexed by the revisions of the job's files and the key.
+        self._bodies: LRU[tuple[str, ...], bytes] = LRU(MAX_RECENT_PARTS, MAX_RECENT_BYTES, len)
 
     def add(self, name: tuple[str, ...], body: bytes) -> None:
         with self._lock:
             if 0 < len(body) <= MAX_RECENT_BYTES // 4:
                 self._bodies[name] = bytes(body)
-            while sum(map(len, self._bodies.values())) > MAX_RECENT_BYTES or len(self._bodies) > MAX_RECENT_PARTS:
-                del self._bodies[next(iter(self._bodies))]
 
     def find(self, name: tuple[str, ...]) -> bytes | None:
         """Returns an answer, which then is the last one to be evicted."""
         with self._lock:
-            if (body := self._bodies.pop(name, None)) is not None:
-                self._bodies[name] = body
-            return body
+            return self._bodies.use(name)
 
 
 class Answers:

@@ -10,6 +10,7 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
+from ....lru import LRU
 from ....prompts import graph, planner
 from ....prompts.graph import Node, Prompt
 from ....prompts.plan import Mode, Plan
@@ -42,7 +43,7 @@ class Plans:
         self._is_shared = is_shared
         self._lock = threading.Lock()
         self._catalog = Catalog(Permissions(), Imports())
-        self._items: dict[tuple[int, int], Queued] = {}  # By version and prompt. The most recently used one is last.
+        self._items: LRU[tuple[int, int], Queued] = LRU(MAX_ITEMS)  # By version and prompt.
 
     def find_catalog(self, rules: PlanRules) -> Catalog:
         catalog = self._catalog
@@ -64,11 +65,9 @@ class Plans:
             item = Queued(entry.id, entry.number, entry.prompt, plan, entry.extra_data, entry.outputs)
             item.input_digests = self._digest_samplers_inputs(entry.prompt, plan)
         with self._lock:
-            known = self._items.pop(key, item)
+            known = self._items.get(key, item)
             item = item if is_replaced else known
             self._items[key] = item
-            if len(self._items) > MAX_ITEMS:
-                del self._items[next(iter(self._items))]
         return item
 
     def _digest_samplers_inputs(self, prompt: Prompt, plan: Plan) -> dict[str, str]:
