@@ -8,11 +8,12 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, TypeVar
 
 Node = dict[str, Any]
 Prompt = dict[str, Node]  # by node id
 Link = tuple[str, int]  # a node and one of its output sockets
+T = TypeVar("T")
 
 MODEL_TYPES = {"MODEL", "GUIDER"}
 SWITCH = "ComfySwitchNode"
@@ -50,6 +51,34 @@ def ancestors(prompt: Prompt, roots: Iterable[str], is_leaf: Callable[[str], boo
             if not is_leaf(node):
                 stack.extend((source, False) for source, _ in links(prompt[node]).values())
     return order
+
+
+def fold(
+    prompt: Prompt,
+    roots: Iterable[str],
+    compute: Callable[[str, dict[str, T]], T],
+    is_leaf: Callable[[str], bool] = lambda _: False,
+) -> dict[str, T]:
+    """Returns a value for roots and their ancestors. compute gets a node, and its sources' values by input.
+
+    It visits each node once. Calling ancestors for each of many nodes would take quadratic time.
+    """
+    values: dict[str, T] = {}
+    for node in ancestors(prompt, roots, is_leaf):
+        sources = {} if is_leaf(node) else links(prompt[node])
+        values[node] = compute(node, {name: values[source] for name, (source, _) in sources.items()})
+    return values
+
+
+def find_dependents(
+    prompt: Prompt,
+    roots: Iterable[str],
+    is_chosen: Callable[[str], bool],
+    is_leaf: Callable[[str], bool] = lambda _: False,
+) -> set[str]:
+    """Returns the nodes among roots and their ancestors that are chosen, or that have a chosen ancestor."""
+    found: dict[str, bool] = fold(prompt, roots, lambda node, given: is_chosen(node) or any(given.values()), is_leaf)
+    return {node for node, depends in found.items() if depends}
 
 
 def with_inputs(node: Node, changes: dict[str, Any]) -> Node:

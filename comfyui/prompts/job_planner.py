@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import collections
 import dataclasses
+import functools
 import re
 from collections.abc import Collection, Container, Iterable
 from typing import Any, NamedTuple, Protocol
@@ -45,7 +46,6 @@ MERGING_CLASSES = re.compile("lora|merge", re.IGNORECASE)  # matches the nodes t
 COUNTERS = re.compile("seed|index")  # the names of inputs that change with each prompt and not its duration
 LOOP_TYPE = re.compile("FLOW_CONTROL|LIST_CONTROL|LOOP")  # links the beginning of a loop to its end
 MAX_OWN_MODEL_BYTES = 1 << 30  # of the files that one node loads in a child, where they take memory from ComfyUI's GPU
-DEFAULT_STEPS = 20
 FAILS_IN_CHILD = "fails in the child process"
 
 
@@ -105,7 +105,7 @@ class JobPlanner:
         self.digests: dict[str, str] = {}
         self.taken: dict[str, frozenset[_Model]] = {}  # by node: the models in its inputs
         self.sizes: dict[str, int] = {}  # of the local model files that a node names
-        self.samplers: list[str] = []
+        self.samplers: dict[str, None] = {}  # an ordered set
         self.sampled: set[str] = set()
         self.looped: dict[str, str] = {}  # the nodes in or after one of ComfyUI's loops, with its first node
         self.absent_encoders: set[str] = set()  # loaders
@@ -122,6 +122,16 @@ class JobPlanner:
                 self.blocked[node] = f"{graph.describe_node(self.prompt, self.looped[node])} begins a loop"
             else:
                 self.place(node)
+
+    @functools.cached_property
+    def after_impure(self) -> set[str]:
+        """The impure nodes and their descendants."""
+        return graph.find_dependents(self.prompt, self.order, lambda node: not self.classes[node].is_pure)
+
+    @functools.cached_property
+    def after_optional_sampler(self) -> set[str]:
+        """The samplers that run only if a lazy node asks for them, and their descendants."""
+        return graph.find_dependents(self.prompt, self.order, (self.samplers.keys() - self.needed).__contains__)
 
     def is_lazy(self, node: str) -> bool:
         return self.classes[node].is_lazy and not graph.find_branch(self.prompt, node)
@@ -172,8 +182,8 @@ class JobPlanner:
         self.taken[node] = frozenset().union(*(self.find_models(*link) for link in sources.values()))
         self.sizes[node] = 0 if self.is_on_cluster(node) else self.catalog.measure_models(value)
         if self.is_sampler(node):
-            self.samplers.append(node)
-        if self.samplers[-1:] == [node] or any(source in self.sampled for source, _ in sources.values()):
+            self.samplers[node] = None
+        if node in self.samplers or any(source in self.sampled for source, _ in sources.values()):
             self.sampled.add(node)
         starts = [self.looped[source] for source, _ in sources.values() if source in self.looped]
         if starts or self.classes[node].begins_loop:
@@ -201,7 +211,7 @@ class JobPlanner:
         if not reason and can_be_sent and local:
             # ComfyUI has the model on its GPU already, so it computes the node if it may.
             encoders = [loader for loader in local if loader in self.absent_encoders]
-            if encoders or all(self.classes[other].is_pure for other in ancestors(self.prompt, [node])):
+            if encoders or node not in self.after_impure:
                 reason = f"{graph.describe_node(self.prompt, (encoders or local)[0])} loads a model in ComfyUI"
         if reason:
             (self.inputs if can_be_sent else self.blocked)[node] = reason
@@ -240,9 +250,7 @@ class JobPlanner:
         uses_cluster = any(self.is_on_cluster(model.loader) for model in self.taken[node])
         if uses_cluster and RESULT_TYPES.intersection(self.classes[node].outputs):
             return True
-        return self.is_lazy(node) and any(
-            other in self.samplers for other in set(ancestors(self.prompt, [node])) - self.needed
-        )
+        return self.is_lazy(node) and node in self.after_optional_sampler
 
     def make_child_node(self, node: str) -> Node:
         if node in self.inputs or node in self.blocked:
@@ -276,21 +284,6 @@ class JobPlanner:
         if "MODEL" in outputs:
             return bool(self.find_diffusion_loaders(node) and MERGING_CLASSES.search(self.prompt[node]["class_type"]))
         return self.is_on_cluster(node) and bool(outputs & ADDED_MODEL_TYPES)
-
-    def count_steps(self, sampler: str) -> int:
-        inputs = self.prompt[sampler]["inputs"]
-        schedule = ancestors(self.prompt, [inputs["sigmas"][0]]) if graph.is_link(inputs.get("sigmas")) else [sampler]
-        steps = self.find_number(schedule, "steps", DEFAULT_STEPS)
-        end = min(steps, self.find_number([sampler], "end_at_step", steps))
-        return max(1, int(end - self.find_number([sampler], "start_at_step", 0)))
-
-    def find_number(self, nodes: Iterable[str], name: str, default: float) -> float:
-        return forwards.find_number(self.prompt, nodes, name, default)
-
-    def guess_forwards(self, samplers: Iterable[str]) -> int:
-        """Returns the forwards per step of the sampler that makes the most forwards."""
-        counts = {node: forwards.count_forwards(self.prompt, self.classes, node) for node in samplers}
-        return counts[max(counts, key=lambda node: counts[node] * self.count_steps(node))]
 
     def describe_sizes(self) -> list[Any]:
         """Returns the class of each node and the inputs that affect its duration: whole numbers other than counters."""
@@ -408,7 +401,8 @@ class JobPlanner:
         return next(iter(inputs.values()), "")
 
     def plan(self) -> Plan:
-        samplers = [node for node in self.samplers if node in self.order]
+        enabled = set(self.order)
+        samplers = [node for node in self.samplers if node in enabled]
         obstacle = next((self.blocked[node] for node in samplers if node in self.blocked and node in self.needed), "")
         loaders = {node: frozenset(filter(self.is_on_cluster, self.find_diffusion_loaders(node))) for node in samplers}
         loaders = {node: found for node, found in loaders.items() if found}
@@ -426,7 +420,9 @@ class JobPlanner:
             node: found for node, found in loaders.items() if node in child_prompt and node not in self.blocked
         } or loaders
         files = frozenset(map(self.identify_loader, diffusion))
-        conditions = max(forwards.count_conditions(self.prompt, node) for node in loaders)
+        work = forwards.SamplerWork(self.prompt, self.classes, loaders)
+        conditions = max(map(work.count_conditions, loaders))
+        busiest = max(loaders, key=lambda node: work.count_forwards(node) * work.count_steps(node))
         remote_loaders = [node for node in self.order if node in self.moves and node in self.remote]
         outputs = ((node, socket) for node, sockets in list(self.sockets.items()) for socket in sockets)
         unused = (
@@ -445,7 +441,7 @@ class JobPlanner:
         with_local_files = [node for node in users_loaders if self.moves[node].needs_local_file]
         in_job = [node for node, value in child_prompt.items() if value["class_type"] != INPUT_NODE]
         adoptable = set(filter(self.is_adoptable, in_job))
-        replayed = self.explain_replayed(in_job, adoptable)
+        replayed = self.explain_replayed(set(in_job), adoptable)
         return Plan(
             mode=self.mode,
             digests=self.digests,
@@ -459,10 +455,10 @@ class JobPlanner:
             files=files,
             weights=frozenset(self.digests[node] for node in self.order if self.changes_weights(node)),
             shape=graph.digest([sorted(files), conditions, self.describe_sizes()]),
-            steps=sum(map(self.count_steps, loaders)),
-            forwards_per_step=self.guess_forwards(loaders),
+            steps=sum(map(work.count_steps, loaders)),
+            forwards_per_step=work.count_forwards(busiest),
             steps_at_once=2 if any(_enables_parallel_steps(self.prompt[node]) for node in self.order) else 1,
-            is_video=any(sizes.is_video(self.prompt, node) for node in loaders),
+            is_video=sizes.has_video(self.prompt, loaders),
             has_one_class=any(self.prompt[loader]["inputs"].get("numerics") == "one" for loader in diffusion),
             child_prompt=child_prompt,
             targets=tuple(targets),

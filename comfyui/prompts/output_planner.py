@@ -10,6 +10,7 @@ sockets and inputs. The child then observes which of them use its GPU.
 from __future__ import annotations
 
 import dataclasses
+import functools
 import re
 from collections.abc import Collection, Container
 
@@ -111,7 +112,7 @@ class _OutputPlanner(JobPlanner):
         if kind.is_output:
             return False
         if not WEIGHT_TYPES.isdisjoint(self.list_used_types(node)):
-            return self.is_encoding_patch(node) or self.is_computing_patch(node) and self.may_skip_patch(node)
+            return self.is_encoding_patch(node) or self.is_computing_patch(node) and node in self.skippable_patches
         if self.is_loader(node) and not self.makes_data(node) and "load" in self.prompt[node]["class_type"].lower():
             return False  # ComfyUI caches an adoptable node once for each GPU, and would hold its model twice.
         may_load = not kind.is_builtin and (self.takes_tensor(node) or self.has_own_model(node))
@@ -134,26 +135,23 @@ class _OutputPlanner(JobPlanner):
         is_pack_code = not kind.is_builtin and not kind.is_lazy and not kind.is_output
         return is_pack_code and patches and has_setting and self.takes_tensor(node) and node not in self.sampled
 
-    def may_skip_patch(self, node: str) -> bool:
-        """Returns whether ComfyUI needs neither the result of a patch nor the models that the patch may change.
+    @functools.cached_property
+    def skippable_patches(self) -> set[str]:
+        """The nodes of which ComfyUI needs neither the models that they return nor those that they may change.
 
         ComfyUI caches an adoptable node once for each GPU, so a patch that it had to repeat would hold its weights
-        twice.
+        twice. Read it only after keep_shared_models.
         """
         in_job = self.list_job_nodes()
-        if any(self.taken[node] & self.list_used_models(other) for other in self.order if other not in in_job):
-            return False
-        holders = {node}
-        for other in self.order:  # Each node follows its ancestors.
-            if any(link[0] in holders and self.find_models(*link) for link in links(self.prompt[other]).values()):
-                kind = self.classes[other]
-                is_own = kind.is_builtin and not kind.is_lazy and not kind.is_output
-                if other not in in_job or not (
-                    is_own or self.is_likely_costly(other) or self.is_computing_patch(other)
-                ):
-                    return False
-                holders.add(other)
-        return True
+        used_outside = {model for node in self.order if node not in in_job for model in self.list_used_models(node)}
+        needed: set[str] = set()
+        for node in reversed(self.order):  # Each node comes before its ancestors.
+            kind = self.classes[node]
+            is_own = kind.is_builtin and not kind.is_lazy and not kind.is_output
+            is_skipped = node in in_job and (is_own or self.is_likely_costly(node) or self.is_computing_patch(node))
+            if node in needed or not is_skipped:
+                needed.update(link[0] for link in links(self.prompt[node]).values() if self.find_models(*link))
+        return {node for node in self.order if node not in needed and used_outside.isdisjoint(self.taken[node])}
 
     def place(self, node: str) -> None:
         reason = self.find_own_obstacle(node, is_local_loader=False)
@@ -171,7 +169,7 @@ class _OutputPlanner(JobPlanner):
     def is_target(self, node: str) -> bool:
         if node not in self.needed or node in self.blocked or self.classes[node].is_output:
             return False
-        if self.is_lazy(node) and not set(self.samplers).isdisjoint(set(ancestors(self.prompt, [node])) - self.needed):
+        if self.is_lazy(node) and node in self.after_optional_sampler:
             return True
         return self.is_likely_costly(node)
 
@@ -187,16 +185,15 @@ class _OutputPlanner(JobPlanner):
             for node in self.order:
                 self.place(node)
 
-    def may_skip_loader(self, node: str, in_job: Container[str]) -> bool:
-        """Returns whether a node loads a model that only the job needs, of a pack's own type and from a named file."""
-        if not self.sizes[node] or self.makes_data(node) or node in self.sampled:
-            return False
-        receivers = (other for other in self.order if any(model.loader == node for model in self.taken[other]))
-        group = {other: self.classes[other] for other in (node, *receivers)}
-        return all(
-            other in in_job and not kind.is_lazy and not kind.is_output and WEIGHT_TYPES.isdisjoint(kind.outputs)
-            for other, kind in group.items()
-        )
+    def list_skippable_loaders(self, loaders: set[str], in_job: Container[str]) -> frozenset[str]:
+        """Returns the loaders of models that only the job needs, of a pack's own type and from a named file."""
+        needed: set[str] = set()
+        for node in self.order:
+            kind = self.classes[node]
+            if node not in in_job or kind.is_lazy or kind.is_output or not WEIGHT_TYPES.isdisjoint(kind.outputs):
+                needed.update([node], (model.loader for model in self.taken[node]))
+        unneeded = (node for node in loaders - needed - self.sampled if node in in_job)
+        return frozenset(node for node in unneeded if self.sizes[node] and not self.makes_data(node))
 
     def find_diffusion_loaders(self, node: str) -> frozenset[str]:
         """A sampler without a MODEL counts all its loaders, or itself if it loads its own model."""
@@ -249,13 +246,13 @@ class _OutputPlanner(JobPlanner):
             node: Move(name=self.name_model(node)) for node in self.order if node in loaders or self.is_loader(node)
         }
         planned = super().plan()
-        in_job = [node for node in planned.child_prompt if node not in self.blocked]
+        in_job = planned.child_prompt.keys() - self.blocked.keys()
         if planned.loaders.keys().isdisjoint(in_job):
             return Plan(obstacle=planned.obstacle)
         return dataclasses.replace(
             planned,
             has_unknown_work=any(self.has_pack_work(node) or self.may_hide_model(node) for node in in_job),
-            skippable_loaders=frozenset(node for node in loaders if self.may_skip_loader(node, in_job)),
+            skippable_loaders=self.list_skippable_loaders(loaders, in_job),
             obstacle=self.explain_staying_node(),
             own_model_bytes=0,  # The child has a GPU of its own.
         )

@@ -197,12 +197,9 @@ class Plan:
         held = set(filter(is_held, self.shareable))
         lost = set(unavailable) - held
         done = set(ancestors(self.child_prompt, held))
+        if lost:
+            done |= graph.find_dependents(self.child_prompt, self.targets, lost.__contains__, held.__contains__)
         targets = [node for node in self.targets if node not in done]
-        targets = [
-            node
-            for node in targets
-            if not lost or lost.isdisjoint(ancestors(self.child_prompt, [node], held.__contains__))
-        ]
         order = ancestors(self.child_prompt, targets, held.__contains__)
         prompt = {node: make_stand_in(INPUT_NODE) if node in held else self.child_prompt[node] for node in order}
         missing = [node for node in order if node in self.inputs and node not in held]

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Collection
 from typing import NamedTuple
 
 from . import graph
@@ -42,15 +43,22 @@ def find_forward_size(prompt: Prompt, sampler: str) -> Size:
     return size
 
 
-def is_video(prompt: Prompt, sampler: str) -> bool:
+def has_video(prompt: Prompt, samplers: Collection[str]) -> bool:
     """Returns whether a sampler's latent begins at a video, or at a node with a width and a length other than 1.
 
     Another node may compute that length.
     """
     prompt = graph.drop_disabled_branches(prompt)
-    sources = _list_sources(prompt, sampler)
-    sized = (node for node in sources if prompt[node]["inputs"].keys() >= {"width", "length"})
-    return "video" in prompt[sources[-1]]["inputs"] or any(_read_number(prompt, node, "length") != 1 for node in sized)
+
+    def is_video(node: str, given: dict[str, bool]) -> bool:
+        inputs = prompt[node]["inputs"]
+        if inputs.keys() >= {"width", "length"} and _read_number(prompt, node, "length") != 1:
+            return True
+        name = _find_latent_input(prompt, node)
+        return given[name] if name else "video" in inputs
+
+    found = graph.fold(prompt, samplers, is_video)
+    return any(found[node] for node in samplers)
 
 
 def _passes_model(prompt: Prompt, node: str) -> bool:
@@ -61,16 +69,19 @@ def _limit(value: int, limit: float) -> int:
     return min(value, int(limit)) if value and limit else value or int(limit)
 
 
+def _find_latent_input(prompt: Prompt, node: str) -> str:
+    """Returns the linked input by which a node gets its latent or its image, or ""."""
+    links = graph.links(prompt[node])
+    names = ("on_true",) if graph.find_branch(prompt, node) else (*LATENT_INPUTS, *IMAGE_INPUTS)
+    return next((name for name in names if name in links), "")
+
+
 def _list_sources(prompt: Prompt, node: str) -> list[str]:
     """Returns a node and the chain of nodes from which it gets its latent or its image."""
     chain = [node]
-    while True:
-        links = graph.links(prompt[chain[-1]])
-        names = ("on_true",) if graph.find_branch(prompt, chain[-1]) else (*LATENT_INPUTS, *IMAGE_INPUTS)
-        source = next((links[name][0] for name in names if name in links), None)
-        if source is None:
-            return chain
-        chain.append(source)
+    while name := _find_latent_input(prompt, chain[-1]):
+        chain.append(prompt[chain[-1]]["inputs"][name][0])
+    return chain
 
 
 def _apply_node(prompt: Prompt, node: str, size: Size) -> Size:

@@ -16,7 +16,6 @@ from comfy.model_patcher import ModelPatcher
 from local_backend import LocalBackend
 
 from comfyui import recording, refuse
-from comfyui.recording import reading
 from comfyui.recording import state as recording_state
 from comfyui.weights import exporting
 from models import test_recorded

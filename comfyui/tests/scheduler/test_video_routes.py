@@ -200,13 +200,13 @@ class Rules(unittest.TestCase):
                 "latent": latent,
                 "sampler": node("KSampler", latent_image=["latent", 0]),
             }
-            self.assertEqual(sizes.is_video(prompt, "sampler"), expected, length)
+            self.assertEqual(sizes.has_video(prompt, ["sampler"]), expected, length)
 
     def test_the_frames_of_a_video_are_one_and_a_part_of_a_batch_is_none(self):
         for source, expected in ((node("LoadVideo", video="a.mp4"), True), (node("ImageFromBatch", length=2), False)):
             latent = node("VAEEncode", pixels=["source", 0])
             prompt = {"source": source, "latent": latent, "sampler": node("KSampler", latent_image=["latent", 0])}
-            self.assertEqual(sizes.is_video(prompt, "sampler"), expected, source)
+            self.assertEqual(sizes.has_video(prompt, ["sampler"]), expected, source)
 
     def test_a_video_does_not_hide_the_error_of_its_sound(self):
         x = torch.zeros(1, 1, 1000)

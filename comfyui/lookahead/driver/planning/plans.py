@@ -71,12 +71,13 @@ class Plans:
         return item
 
     def _digest_samplers_inputs(self, prompt: Prompt, plan: Plan) -> dict[str, str]:
-        digests = {}
-        for sampler in plan.loaders if plan.moves else ():
-            readers = (node for node in graph.ancestors(prompt, [sampler]) if plan.classes[node].may_change)
-            if files := sorted(filter(None, (self._digest_inputs(prompt[node]) for node in readers))):
-                digests[sampler] = graph.digest(files)
-        return digests
+        def add_files(node: str, given: dict[str, frozenset[tuple[str, str]]]) -> frozenset[tuple[str, str]]:
+            digest = self._digest_inputs(prompt[node]) if plan.classes[node].may_change else ""
+            return frozenset([(node, digest)] if digest else ()).union(*given.values())
+
+        samplers = plan.loaders if plan.moves else {}
+        files = graph.fold(prompt, samplers, add_files)
+        return {node: graph.digest(sorted(digest for _, digest in files[node])) for node in samplers if files[node]}
 
     def _make(self, entry: Entry, rules: PlanRules, is_shared: bool | None) -> Plan:
         run_on = queued.find_run_on(entry.extra_data)
