@@ -29,7 +29,7 @@ from concurrent.futures import ThreadPoolExecutor
 from . import discovery
 from .endpoint import faults
 from .connection import MANAGED_SOURCE, Connection
-from .errors import NEW_LINE, SEE_TAB, Cancelled, ClusterError, Unreachable
+from .errors import NEW_LINE, SEE_TAB, Cancelled, ClusterError, OtherVersion, Unreachable
 from .host import terminal_advice
 
 SERVER_NAME = "coordinator.distorch"
@@ -43,6 +43,7 @@ READ_BYTES = 1 << 26  # of one read: some versions of the ssl module refuse buff
 LOOK_SECONDS = 10.0  # between searches of the local network for a cluster whose addresses do not answer
 ADDRESS_LIMIT = 16  # of one cluster's coordinators
 FOUND_LIMIT = 3  # unverified addresses from the local network
+MIN_NODE_PROTOCOL = 2  # of the coordinator. All builds of one release print the same version, so that cannot decide.
 LOOPBACK = "127.0.0.1"
 IDLE_LIMIT = 16  # connections kept open
 BLOB_SECONDS, SLOWEST_LINK = 60.0, 250e3  # the longest that a blob may take: seconds and bytes, bytes a second
@@ -153,6 +154,7 @@ class Client:
         guessed = dict.fromkeys((LOOPBACK, port) for host, port in connection.addresses if elsewhere([(host, port)]))
         self._addresses = list(dict.fromkeys([*guessed, *connection.addresses]))  # and those found since
         self._unverified = set(guessed) - set(connection.addresses)  # guessed or found, and never answered
+        self._accepted = set()  # addresses whose coordinator is recent enough
         self._looked = float("-inf")
         self._first = 0  # index of the address that answered last
         self._blobs: set[str] = set()  # digests that the coordinator has
@@ -203,7 +205,12 @@ class Client:
                 call.check()
                 at = (first + i) % len(addresses)
                 try:
-                    status, answer = self._once(at, method, path, body, headers, timeout, call, read)
+                    refusal = self._check_version(at, timeout, call)
+                    status, answer = refusal or self._once(at, method, path, body, headers, timeout, call, read)
+                except OtherVersion as e:
+                    lost = lost or time.monotonic()
+                    failures.append((addresses[at], e.with_traceback(None)))
+                    continue
                 except (OSError, http.client.HTTPException) as e:
                     call.check()
                     lost = lost or time.monotonic()
@@ -222,6 +229,8 @@ class Client:
                     finally:
                         del error  # a cycle with its traceback would keep the callers' variables alive, such as a MODEL
                 failures.append((addresses[at], error))
+            if failures and all(isinstance(e, OtherVersion) for _, e in failures):  # waiting would not help
+                raise OtherVersion(str(failures[0][1]), "other_version")
             if (not has_found or time.monotonic() - lost < patience) and self._moved():
                 has_found = True
                 continue
@@ -229,6 +238,27 @@ class Client:
                 raise _unreachable(failures, self.connection.source)
             if call.cancelled.wait(AGAIN_SECONDS):
                 call.check()
+
+    def _check_version(self, at, timeout, call):
+        """Raises OtherVersion for an outdated coordinator, before it gets any other request. A recent one is asked once.
+
+        Returns the status and the body if the coordinator refuses the question, and otherwise None.
+        """
+        address = self._addresses[at]
+        if address in self._accepted:
+            return None
+        status, answer = self._once(at, "GET", "/v1", b"", None, timeout, call)
+        if status >= 400:
+            return status, answer
+        about = _object(answer)
+        if about.get("node_protocol", 1) < MIN_NODE_PROTOCOL:
+            raise OtherVersion(
+                f"the coordinator at {address[0]}:{address[1]} has distorch {about.get('version')}, which is too old "
+                "for this node pack; update distorch on every PC",
+                "other_version",
+            )
+        self._accepted.add(address)
+        return None
 
     def _once(self, at, method, path, body, headers, timeout, call, read=None):
         conn, reused = self._take(at)

@@ -9,7 +9,6 @@ absent cluster delays neither ComfyUI's start nor its /object_info.
 
 from __future__ import annotations
 
-import json
 import logging
 import re
 import threading
@@ -182,9 +181,9 @@ class Cluster:
                 continue
         return told
 
-    def check(self, choice: str, folder: str = "") -> dict | None:
+    def check(self, choice: str, folder: str = "") -> dict:
         """Has the nodes look at a model's files, and returns its id, its version and a revision
-        that changes only when a file was replaced. None if the coordinator is too old for that.
+        that changes only when a file was replaced.
         Without a folder, the name is that of a diffusion model.
         """
         client = self.client()
@@ -193,8 +192,6 @@ class Cluster:
         try:
             found = client.send("POST", path, {"version": before.get("version", "")})
         except ClusterError as e:
-            if lacks_route(e):
-                return None
             if before and e.code == "bad_request":  # the name has become ambiguous
                 self._checked[folder, choice] = {**before, "id": "", "warning": ""}
             raise
@@ -225,7 +222,8 @@ class Cluster:
 
     def revision(self, choice: str) -> str:
         """A text that changes whenever a menu's entry comes to mean other weights."""
-        if choice.endswith(FILE_EXTENSIONS) and (checked := self.check(choice)):
+        if choice.endswith(FILE_EXTENSIONS):
+            checked = self.check(choice)
             return f"{checked['id']}:{checked['revision']}"
         name, model = self.find(choice)
         if model is not None:
@@ -266,10 +264,10 @@ class Cluster:
                 )
             return None, sound[0]
         try:  # the cluster knows every node's name for a file, and why one is not used
-            checked = self.check(name) or {}
-            which = checked.get("id", name)
+            checked = self.check(name)
+            which = checked["id"]
             found = next((m for m in self._models() if which in (m["id"], m["name"])), None) or self.model(name)
-            if checked and found["id"] != which:  # a namesake in another folder
+            if found["id"] != which:  # a namesake in another folder
                 raise ClusterError(f"{name} is not a model with a hand-written graph", "bad_request")
         except ClusterError as e:
             if e.code not in ("not_found", "bad_request"):
@@ -279,7 +277,7 @@ class Cluster:
             raise ClusterError(
                 f"{name} is a LoRA: choose a model in the loader, and load the LoRA after it", "bad_request"
             )
-        return None, {**found, "file": name, **{k: checked[k] for k in ("version", "revision") if k in checked}}
+        return None, {**found, "file": name, "version": checked["version"], "revision": checked["revision"]}
 
     def _models(self) -> list[dict]:
         return [m for m in _items(self.client().get("/v1/models"), "models") if m.get("architecture") != "lora"]
@@ -298,8 +296,8 @@ class Cluster:
     def pair(self, info: dict, entry: dict, wanted: dict) -> tuple[dict, dict | None]:
         """Of two models of which one is used at a time, such as WAN 2.2's for high and low
         noise levels, the first and what Target takes; the model itself and None without a
-        second one, or where somebody places it by hand. With state_bits they are deployed separately too:
-        older agents that share tokens cannot take turns between two models, but the model cache can evict one.
+        second one, or where somebody places it by hand. With state_bits they are deployed separately too,
+        so that the model cache can evict one.
         """
         found = info.get("pair")
         if not found or any(map(wanted.get, ("virtual_vram", "allocation", coded_state.FIELD, causal_loading.FIELD))):
@@ -463,7 +461,7 @@ class Target:
         return {"model": self.model["id"], "workload": workload, **wanted, **other}
 
     def _build_query(self) -> str:
-        """Returns the query of a request for a deployment. Older coordinators ignore its LoRAs, and add them later."""
+        """Returns the query of a request for a deployment."""
         if self.lora_digests is None:
             return self.demand_query
         key = "second_loras" if self.pair and self.pair["second"] else "loras"
@@ -482,35 +480,7 @@ class Target:
         }
 
         client, body["spec"] = self.cluster.client(), self._spec({**need, **in_flight}, wanted)
-        try:
-            return client.send("POST", "/v1/deployments" + self._build_query(), body, ACQUIRE_SECONDS, call, PATIENCE_SECONDS)
-        except ClusterError as e:
-            if not lacks_route(e):
-                raise
-        return self._deploy(grown(in_flight, self.workload, need), call, wanted)
-
-    def _deploy(self, workload, call, wanted) -> dict:
-        """_acquire for an older coordinator, which shares nothing and bounds each dimension."""
-        try:
-            found = self.cluster.deployment(self.name, call)
-            there = found["spec"]
-        except ClusterError as e:
-            if e.code != "not_found":
-                raise
-            found = there = None
-        usual = self.model.get("dtype")  # the coordinator writes it into a spec that says none
-        if (
-            there is not None
-            and there.get("model") in (self.model["id"], self.model["name"])
-            and all(_same(there.get(k), self._spec({}, wanted).get(k)) for k in ("with", "virtual_vram", "allocation"))
-            and _same(there.get("dtype") or usual, wanted.get("dtype") or usual)
-        ):
-            if covers(there.get("workload") or {}, workload):
-                return found
-            workload = grown(workload, there.get("workload") or {})
-        log.info("distorch: deploying %s as %s for the workload %s", self.model["name"], self.name, json.dumps(workload))
-        path = "/v1/deployments/" + urllib.parse.quote(self.name, safe="")
-        return self.cluster.client().send("PUT", path, self._spec(workload, wanted), 120, call, PATIENCE_SECONDS)
+        return client.send("POST", "/v1/deployments" + self._build_query(), body, ACQUIRE_SECONDS, call, PATIENCE_SECONDS)
 
 
 def describe_wait(deployment: dict) -> str:
@@ -561,18 +531,7 @@ def _is_offered(model: dict) -> bool:
 
 
 def list_files(client: Client) -> list[dict]:
-    """Returns the cluster's files. An older coordinator lists none."""
-    try:
-        return _items(client.get("/v1/files", LIST_TIMEOUT), "files")
-    except ClusterError as e:
-        if e.code == "not_found":
-            return []
-        raise
-
-
-def lacks_route(e: ClusterError) -> bool:
-    """Whether an error is an older coordinator's answer to a route that it does not have."""
-    return e.code == "not_found" and e.details.get("unknown_route") is True
+    return _items(client.get("/v1/files", LIST_TIMEOUT), "files")
 
 
 def covers(have: dict, need: dict) -> bool:
@@ -622,10 +581,6 @@ def memory_size(v: float) -> str:
 
 def _bare(name: str) -> str:
     return re.sub(r"\.(safetensors|sft|gguf)$", "", name.replace("\\", "/").rsplit("/", 1)[-1])
-
-
-def _same(a, b) -> bool:
-    return (a or None) == (b or None)
 
 
 def _items(answer, key: str) -> list[dict]:

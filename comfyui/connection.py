@@ -25,7 +25,7 @@ from dataclasses import dataclass
 import folder_paths
 
 from .endpoint import confirmed_line
-from .host import private_file, user_settings
+from .host import private_file, text_file, user_settings
 from .errors import NEW_LINE, SEE_TAB, ClusterError, Unreachable
 from .host import bundle
 
@@ -140,25 +140,12 @@ def find() -> Connection:
 def _read(path: str, source: str) -> Connection:
     try:
         with open(path, "rb") as f:
-            text = _decode(f.read(2 * LIMIT + 4))
+            text = text_file.decode(f.read(2 * LIMIT + 4))
     except (OSError, ValueError) as e:
         raise ClusterError(
             f"{source} cannot be read ({getattr(e, 'strerror', None) or e}); {NEW_LINE}", "bad_connection"
         ) from None
     return parse(text.strip(), source)
-
-
-def _decode(raw: bytes) -> str:
-    """The text of a file as Notepad and PowerShell save it too: in UTF-16 or with a byte-order mark."""
-    for mark, encoding in (
-        (b"\xff\xfe", "utf-16"),
-        (b"\xfe\xff", "utf-16"),
-        (b"d\0", "utf-16-le"),
-        (b"\0d", "utf-16-be"),
-    ):
-        if raw.startswith(mark):
-            return raw.decode(encoding)
-    return raw.decode("utf-8-sig")
 
 
 def _setting() -> str:

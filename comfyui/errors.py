@@ -42,6 +42,10 @@ class Unreachable(ClusterError):
     """No coordinator of the connection line answers."""
 
 
+class OtherVersion(ClusterError):
+    """The coordinator is older than this node pack."""
+
+
 class Cancelled(ClusterError):
     """The caller has given the call up."""
 

@@ -56,7 +56,7 @@ class Lookout:
             return "no coordinator of the cluster answers"
         except ClusterError as e:
             return str(e)
-        may_recover = "seconds_left" not in d or d.get("loading_detail") == d.get("message")  # older coordinators lack the field
+        may_recover = d.get("loading_detail") == d.get("message")
         if d.get("state") == "loading" and may_recover and not self.target.is_awaited:
             return str(d.get("message") or "")
         return describe_wait(d)

@@ -318,7 +318,7 @@ def find(choice: str) -> tuple:
 def find_file(choice: str):
     """Returns the diffusion model or checkpoint that a name means, or None. One request searches both folders."""
     try:
-        choice = (endpoint_state.cluster.check(choice) or {}).get("id", choice)
+        choice = endpoint_state.cluster.check(choice)["id"]
     except ClusterError as e:
         if e.code == "not_found":
             return None

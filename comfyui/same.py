@@ -6,24 +6,21 @@
 The coordinator's ComfyUI API puts the cluster's model in the place of a file that a
 client names. It goes by paths and sizes, which fine-tunes may have in common; the
 content decides, by the id that agents give a file: BLAKE3 of its header and of the
-beginning of each tensor. ComfyUI of 2025 has no package for it, so numpy computes it there.
+beginning of each tensor.
 """
 
 from __future__ import annotations
 
-import contextlib
-import importlib
 import json
 import math
 import os
 import struct
+import sys
 import zipfile
-
-import numpy as np
 
 import folder_paths
 
-from .errors import NeedsLocalModel
+from .errors import ClusterError, NeedsLocalModel
 
 LABEL = b"distorch quick id 1"
 PREFIX = 64 << 10  # bytes of each tensor
@@ -36,21 +33,6 @@ GGML = {
     **{2: (32, 18), 3: (32, 20), 6: (32, 22), 7: (32, 24), 8: (32, 34), 20: (32, 18), 39: (32, 17)},
     **{10: (256, 84), 11: (256, 110), 12: (256, 144), 13: (256, 176), 14: (256, 210), 23: (256, 136)},
 }
-CHUNK, BLOCK = 1024, 64
-TOGETHER = 4096  # chunks whose words stay in a core's cache
-START, END, PARENT, ROOT = 1, 2, 4, 8  # flags of BLAKE3
-IV = (0x6A09E667, 0xBB67AE85, 0x3C6EF372, 0xA54FF53A, 0x510E527F, 0x9B05688C, 0x1F83D9AB, 0x5BE0CD19)
-ORDER = (2, 6, 3, 10, 7, 0, 4, 13, 1, 11, 12, 5, 9, 14, 15, 8)
-MIXED = (
-    (0, 4, 8, 12),
-    (1, 5, 9, 13),
-    (2, 6, 10, 14),
-    (3, 7, 11, 15),
-    (0, 5, 10, 15),
-    (1, 6, 11, 12),
-    (2, 7, 8, 13),
-    (3, 4, 9, 14),
-)
 
 _known: dict[tuple, str] = {}  # ids by path, size, times and inode
 
@@ -109,7 +91,7 @@ def _identity(f, size: int) -> str:
     for at, length in sorted(tensors):
         f.seek(at)
         parts.append(_sized(f.read(min(length, PREFIX))))
-    return blake3(b"".join(parts))
+    return _hash(b"".join(parts))
 
 
 def _safetensors(f, size: int):
@@ -160,62 +142,11 @@ def _sized(b: bytes) -> bytes:
     return struct.pack("<Q", len(b)) + b
 
 
-def blake3(data: bytes) -> str:
-    """The hash in hexadecimal, many chunks at once."""
-    with contextlib.suppress(ImportError):  # numpy needs seconds for a checkpoint
-        return importlib.import_module("blake3").blake3(data).hexdigest()
-    whole = max(0, len(data) - 1) // CHUNK  # chunks before the last
-    words = np.frombuffer(data, "<u4", whole * CHUNK // 4).reshape(whole, CHUNK // BLOCK, 16)
-    full = [_chunks(words[at : at + TOGETHER], at) for at in range(0, whole, TOGETHER)]
-    last, tail = _start(1), data[whole * CHUNK :]
-    for i in range(0, max(1, len(tail)), BLOCK):
-        block = tail[i : i + BLOCK]
-        flags = (START if i == 0 else 0) | (END if i + BLOCK >= len(tail) else 0)
-        if flags & END and whole == 0:
-            flags |= ROOT
-        m = np.frombuffer(block.ljust(BLOCK, b"\0"), "<u4").reshape(16, 1)
-        last = _compress(last, m, np.array([whole], np.uint64), len(block), flags)
-    values = np.concatenate([*full, last], axis=1)
-    while (n := values.shape[1]) > 1:
-        pairs, odd = values[:, : n // 2 * 2], values[:, n // 2 * 2 :]
-        m = np.concatenate([pairs[:, 0::2], pairs[:, 1::2]])
-        flags = PARENT | (ROOT if n == 2 else 0)
-        parents = _compress(_start(n // 2), m, np.zeros(n // 2, np.uint64), BLOCK, flags)
-        values = np.concatenate([parents, odd], axis=1)
-    return values[:, 0].astype("<u4").tobytes().hex()
-
-
-def _chunks(words, first: int) -> np.ndarray:
-    """Full chunks, of which the first has a number, to 8 words each."""
-    n = len(words)
-    values, counter = _start(n), np.arange(first, first + n, dtype=np.uint64)
-    for i in range(CHUNK // BLOCK):
-        flags = (START if i == 0 else 0) | (END if i == CHUNK // BLOCK - 1 else 0)
-        values = _compress(values, words[:, i].T, counter, BLOCK, flags)
-    return values
-
-
-def _start(n: int) -> np.ndarray:
-    return np.repeat(np.array(IV, np.uint32)[:, None], n, axis=1)
-
-
-def _compress(chained, m, counter, length: int, flags: int) -> np.ndarray:
-    """One block of each column: 8 words chained and 16 of the message to 8."""
-    n = chained.shape[1]
-    v = [*chained, *_start(n)[:4]]
-    v += [counter.astype(np.uint32), (counter >> np.uint64(32)).astype(np.uint32)]
-    v += [np.full(n, x, np.uint32) for x in (length, flags)]
-    m = list(m)
-    for _ in range(7):
-        for i, (a, b, c, d) in enumerate(MIXED):
-            for word, right, left in ((m[2 * i], 16, 12), (m[2 * i + 1], 8, 7)):
-                v[a] = v[a] + v[b] + word
-                v[d] = _turned(v[d] ^ v[a], right)
-                v[c] = v[c] + v[d]
-                v[b] = _turned(v[b] ^ v[c], left)
-        m = [m[i] for i in ORDER]
-    return np.stack([v[i] ^ v[i + 8] for i in range(8)])
-
-
-def _turned(x, right: int):
-    return (x >> np.uint32(right)) | (x << np.uint32(32 - right))
+def _hash(data: bytes) -> str:
+    """Imports blake3 late, so that the pack also loads in a ComfyUI from before that requirement."""
+    try:
+        from blake3 import blake3
+    except ImportError:
+        command = f'"{sys.executable}" -m pip install blake3'
+        raise ClusterError(f"comparing model files needs the Python package blake3; run {command}", "internal") from None
+    return blake3(data).hexdigest()

@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import json
-import logging
 import os
 import threading
 from collections.abc import Mapping
@@ -16,11 +14,9 @@ from typing import Any, Literal
 
 import folder_paths
 
-from ..host import private_file
+from ..host.json_file import JsonFile
 from ..lookahead.core.gpus import GPU, Identity
 from . import state as checking_state
-
-log = logging.getLogger("distorch")
 
 FILE = "distorch-checks.json"  # in ComfyUI's user directory
 MAX_OUTCOMES = 256
@@ -53,7 +49,8 @@ class Store:
     """Any thread may use it. Each use reads the file if it has changed, because two ComfyUIs may share it."""
 
     def __init__(self, path: str) -> None:
-        self._path, self._lock = path, threading.RLock()
+        self._file = JsonFile(path, "the checks of the GPUs")
+        self._lock = threading.RLock()
         self._outcomes: list[Outcome] = []
         self._stamp: tuple[int, int, int] | None = None  # of the file that was read last
 
@@ -65,15 +62,12 @@ class Store:
             return [outcome for outcome in self._outcomes if pc in (None, outcome.pc)]
 
     def list_for_gpu(self, gpu: GPU) -> list[Outcome]:
-        """Also returns the failures of its whole PC, because earlier releases did not check single GPUs.
-
-        The GPUs of a PC count as one with an older coordinator. That PC then also has the failures of each GPU.
-        """
+        """Also returns the failures of its whole PC, because earlier releases stored none for single GPUs."""
         own = gpu.identity
         failures = (outcome for outcome in self.list_outcomes() if not outcome.has_passed)
         return [
             *self.list_outcomes(own),
-            *(each for each in failures if each.pc.includes(own) or own.includes(each.pc)),
+            *(each for each in failures if each.pc.includes(own)),
         ]
 
     def is_excluded(self, gpu: GPU) -> bool:
@@ -114,32 +108,19 @@ class Store:
 
     def _read_stamp(self) -> tuple[int, int, int] | None:
         try:
-            status = os.stat(self._path)
+            status = os.stat(self._file.path)
         except OSError:
             return None
         return status.st_mtime_ns, status.st_size, status.st_ino
 
     def _read(self) -> list[Outcome]:
-        try:
-            with open(self._path, encoding="utf-8") as file:
-                return [_parse(entry) for entry in json.load(file)["outcomes"]]
-        except (OSError, KeyError, TypeError, ValueError) as e:
-            log.warning("distorch: cannot read %s (%r); the next check replaces it", self._path, e)
-            return self._outcomes
+        found = self._file.read(lambda content: [_parse(entry) for entry in content["outcomes"]])
+        return self._outcomes if found is None else found
 
     def _write(self, outcomes: list[Outcome]) -> None:
         self._outcomes = outcomes
-        try:
-            private_file.write(
-                self._path, json.dumps({"outcomes": [outcome.to_json() for outcome in outcomes]}, indent=1)
-            )
+        if self._file.write({"outcomes": [outcome.to_json() for outcome in outcomes]}):
             self._stamp = self._read_stamp()
-        except OSError as e:
-            log.warning(
-                "distorch: cannot write %s (%s), so the checks last until ComfyUI ends; make its folder writable",
-                self._path,
-                e,
-            )
 
 
 def _parse(entry: Mapping[str, Any]) -> Outcome:

@@ -27,7 +27,7 @@ def is_excluded(excludes: Collection[str], node: str, device: str = "") -> bool:
 def exclude_all_but(name: str, listed: dict[str, Any]) -> list[str]:
     """Returns the excludes that leave only a PC, or a GPU such as den/cuda:1. listed is the answer of GET /v1/nodes.
 
-    It raises ClusterError if the cluster lacks that PC or GPU, or is too old to exclude the PC's other GPUs.
+    It raises ClusterError if the cluster lacks that PC or GPU.
     """
     node, slash, device = name.partition("/")
     nodes = {pc["name"]: pc for pc in listed["nodes"]}
@@ -43,9 +43,6 @@ def exclude_all_but(name: str, listed: dict[str, Any]) -> list[str]:
         known = ", ".join(gpus) or "it has none"
         raise ClusterError(f"run_on: {node} has no GPU {device!r} ({known}); name one, or clear run_on", "bad_request")
     gpus.remove(name)
-    if gpus and not listed.get("excludes_devices"):
-        message = f"run_on: the coordinator is too old to choose the GPU {name}; update it, or set run_on to {node}"
-        raise ClusterError(message, "bad_request")
     return excludes + gpus
 
 

@@ -118,8 +118,7 @@ def open_stream(client: Client, node: str, device: str, is_standby: bool = False
     """
     subject = "standby-child" if is_standby else "child"
     route = f"{_build_route(node, subject)}?device={urllib.parse.quote(device, safe='')}"
-    with _explain_old_coordinator():
-        return Stream(client.upgrade(route, PROTOCOL, OPEN_SECONDS))
+    return Stream(client.upgrade(route, PROTOCOL, OPEN_SECONDS))
 
 
 @dataclasses.dataclass(frozen=True)
@@ -139,8 +138,7 @@ def provide_files(client: Client, node: str, paths: Sequence[str]) -> Provision:
     for start in range(0, len(unique), MAX_FILES):
         versions = {path: _read_version(path) for path in unique[start : start + MAX_FILES]}
         files = [{"path": path, "real_path": os.path.realpath(path)} for path in versions]
-        with _explain_old_coordinator():
-            answer = client.send("POST", _build_route(node, "files"), {"files": files}, PROVIDE_SECONDS)
+        answer = client.send("POST", _build_route(node, "files"), {"files": files}, PROVIDE_SECONDS)
         is_ready = is_ready and answer["ready"]
         for (path, version), hashed in zip(versions.items(), answer["files"]):
             if not hashed.get("digest") or _read_version(path) != version:
@@ -157,8 +155,7 @@ def list_offered_files(client: Client, node: str, names: Sequence[str] = ()) -> 
 
     With names, it returns only those files, each also with its id.
     """
-    with _explain_old_coordinator():
-        answer = client.send("POST", _build_route(node, "offered-files"), {"names": list(names)}, PROVIDE_SECONDS)
+    answer = client.send("POST", _build_route(node, "offered-files"), {"names": list(names)}, PROVIDE_SECONDS)
     return list(answer["files"])
 
 
@@ -173,16 +170,6 @@ def _read_version(path: str) -> tuple[int, int]:
 
 def _refuse_file(path: str, reason: str, problem: str) -> ClusterError:
     return ClusterError(f"cannot supply {path}: {problem}", "file_unavailable", {"path": path, "reason": reason})
-
-
-@contextlib.contextmanager
-def _explain_old_coordinator() -> Iterator[None]:
-    try:
-        yield
-    except ClusterError as e:
-        if not e.details.get("unknown_route"):
-            raise
-        raise ClusterError("the coordinator has a version without direct jobs; upgrade it", "old_agent") from None
 
 
 def _build_route(node: str, subject: str) -> str:

@@ -106,7 +106,7 @@ class Machine:
             try:
                 if self._update(client):
                     self._due = self._clock() + REFRESH_SECONDS
-            except ClusterError as e:  # an older coordinator has no such route
+            except ClusterError as e:
                 log.debug("distorch: this machine was not reported to the cluster: %s", e)
 
     def _update(self, client: Client) -> bool:
@@ -124,8 +124,7 @@ class Machine:
         is_unknown = self._reported is None and not self.nodes and bool(absent)
         if is_restarting or is_unknown and self._clock() < self._connected_at + AGENT_START_SECONDS:
             return False
-        takes_gpus = answer.get("excludes_devices")  # An older coordinator refuses the field.
-        gpus = tuple(gpu for gpu in self.gpus if takes_gpus and gpu.partition("/")[0] in self.nodes)
+        gpus = tuple(gpu for gpu in self.gpus if gpu.partition("/")[0] in self.nodes)
         if self.nodes != self._reported or gpus != self._reported_gpus:
             body = {"nodes": self.nodes, "devices": gpus} if gpus else {"nodes": self.nodes}
             client.send("PUT", "/v1/client/machine", body, TIMEOUT_SECONDS)

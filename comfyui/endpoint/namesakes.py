@@ -48,7 +48,7 @@ def identify_replaced_model(name: str, instead_of: str) -> str:
 
 
 def _look_up(cluster: Cluster, reference: str, folder: str) -> dict[str, Any] | None:
-    """Returns the result of Cluster.check, or AMBIGUOUS. None means no usable file, or an old coordinator."""
+    """Returns the result of Cluster.check, or AMBIGUOUS. None means no usable file."""
     try:
         return cluster.check(reference, folder)
     except ClusterError as e:

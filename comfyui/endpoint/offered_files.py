@@ -18,9 +18,10 @@ from typing import Any
 from ..client import Client
 from ..cluster import FILE_EXTENSIONS, LIST_TIMEOUT
 from ..errors import ClusterError
+from ..host.json_file import JsonFile
 from ..prompts.guests import PICKLE_ENDINGS
 from . import guest, outage
-from .remote_files import Key, RemoteFiles, Row, is_safe_name
+from .remote_files import MAX_STORED_BYTES, Key, RemoteFiles, Row, is_safe_name
 
 log = logging.getLogger("distorch")
 
@@ -31,7 +32,7 @@ MAX_IDS = 4096  # That are remembered.
 class OfferedFiles(RemoteFiles):
     """Any thread may also call identify, which asks the cluster."""
 
-    FILE = "distorch-offered-files.json"
+    FILE = JsonFile("distorch-offered-files.json", "the names of other PCs' offered files", MAX_STORED_BYTES)
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         super().__init__(clock)

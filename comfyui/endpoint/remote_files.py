@@ -8,9 +8,6 @@ The names come from other PCs, so each one is validated, also when it is read fr
 
 from __future__ import annotations
 
-import json
-import logging
-import os
 import re
 import threading
 import time
@@ -22,19 +19,16 @@ import folder_paths
 
 from ..client import Client
 from ..cluster import DEMO, FILE_EXTENSIONS, LIST_TIMEOUT, list_files
-from ..host import private_file
+from ..host.json_file import JsonFile
 from ..prompts import moves
 from . import state as endpoint_state
 from .outage import SETTLE_SECONDS
 
-log = logging.getLogger("distorch")
-
-FILE = "distorch-remote-files.json"  # It is in ComfyUI's user directory.
-VERSION = 1
 MAX_FILES = 20_000
 MAX_HOLDERS = 8  # Of one file.
 MAX_NAME_BYTES = 250
-MAX_STORED_BYTES = 48 << 20  # It holds a list at all of the limits above.
+MAX_STORED_BYTES = 64 << 20  # It holds a list at all of the limits above.
+FILE = JsonFile("distorch-remote-files.json", "the names of other PCs' files", MAX_STORED_BYTES)
 MAX_ANSWERS = 4096  # That are watched for changes.
 PC_NAME = re.compile(r"[A-Za-z0-9_.-]{1,253}")
 FORBIDDEN_CHARACTERS = frozenset('<>:"\\|?*')  # Windows allows none of them in a file's name.
@@ -89,18 +83,14 @@ class RemoteFiles:
         self._answers: set[tuple[Key, tuple[str, ...]]] = set()  # Of watch_holders, since the latest change.
         self._change_lock = threading.Lock()
 
-    @property
-    def _path(self) -> str:
-        return os.path.join(folder_paths.get_user_directory(), self.FILE)
-
     def _is_valid(self, folder: Any, name: Any) -> bool:
         return folder in moves.FOLDERS and is_safe_name(name) and name != DEMO
 
     def _read_rows(self, client: Client, others: Sequence[dict[str, Any]]) -> list[Row]:
-        """others are the other PCs' nodes. An older coordinator names no holders, so any of them may have a file."""
+        """others are the other PCs' nodes."""
         pcs = [node["name"] for node in others]
         return [
-            (file.get("folder"), file["name"], [pc for pc in pcs if pc in (file.get("holders", pcs) or ())])
+            (file.get("folder"), file["name"], [pc for pc in pcs if pc in (file["holders"] or ())])
             for file in list_files(client)
         ]
 
@@ -133,15 +123,7 @@ class RemoteFiles:
 
     def load(self) -> None:
         """Reads the stored list. A missing or damaged file is ignored."""
-        try:
-            with open(self._path, "rb") as file:
-                content = json.loads(file.read(MAX_STORED_BYTES))
-            if content["version"] == VERSION:
-                self._holders = _make_holders(content["files"], self._is_valid)
-        except FileNotFoundError:
-            pass
-        except (LookupError, OSError, RecursionError, TypeError, ValueError) as error:
-            log.warning("distorch: cannot read %s (%r), so the other PCs' files are listed again", self._path, error)
+        self._holders = self.FILE.read(lambda content: _make_holders(content["files"], self._is_valid)) or {}
 
     def refresh(self, client: Client) -> None:
         """Asks the cluster for its files, and stores a changed list. It raises ClusterError."""
@@ -152,7 +134,7 @@ class RemoteFiles:
         holders = _make_holders([*rows, *kept], self._is_valid) if kept else offered
         if holders != self._holders:
             self._holders = holders
-            self._store()
+            self.FILE.write({"files": [[*key, pcs] for key, pcs in holders.items()]})
 
     def _keep_unlisted(self, offered: Holders, absent: set[str]) -> list[tuple[str, str, list[str]]]:
         """Returns the rows of absent PCs. Other rows expire, but an agent that starts has time to list its files."""
@@ -162,10 +144,3 @@ class RemoteFiles:
         self._missing_since = {(key, pc): previous.get((key, pc), now) for key, pc in unlisted if pc not in absent}
         expired = {pair for pair, since in self._missing_since.items() if now - since >= SETTLE_SECONDS}
         return [(key.folder, key.name, [pc]) for key, pc in unlisted if (key, pc) not in expired]
-
-    def _store(self) -> None:
-        rows = [[*key, pcs] for key, pcs in self._holders.items()]
-        try:
-            private_file.write(self._path, json.dumps({"version": VERSION, "files": rows}, ensure_ascii=False))
-        except OSError as error:
-            log.warning("distorch: cannot write %s (%s); make its folder writable", self._path, error)

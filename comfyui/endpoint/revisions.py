@@ -37,7 +37,5 @@ class Revisions:
         if revision := self.check_known(cluster, folder, name):
             return revision
         file_id = self._ids[folder, name] = find_id()
-        # An older coordinator ignores the folder. If several have files of this name, only the id finds the right one.
-        return (
-            self.check_known(cluster, folder, name) or f"{file_id}:{(cluster.check(file_id) or {}).get('revision', '')}"
-        )
+        # If the name has come to mean another file meanwhile, only the id finds this one.
+        return self.check_known(cluster, folder, name) or f"{file_id}:{cluster.check(file_id)['revision']}"

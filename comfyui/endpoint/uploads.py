@@ -19,9 +19,8 @@ from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 
 import torch
 
-from .. import cluster, wire
+from .. import wire
 from ..client import BLOB_SECONDS, PATIENCE_SECONDS, Call, Client
-from ..cluster import lacks_route
 from ..errors import ClusterError
 from ..host import interrupt
 from .meter import Meter, run_interruptibly
@@ -34,9 +33,6 @@ MAX_ATTEMPTS = 3  # of an upload whose reservation is lost, as in a restart of t
 END_SECONDS = 2.0  # to end a reservation, which otherwise expires
 # Without it, agents would take a tensor such as weight_scale for a part of a quantised weight.
 METADATA = {"distorch_plain": "1"}
-# The limits of a coordinator that has no route for uploads, and takes weights as blobs.
-OLD_FILE_BYTES, OLD_STORE_BYTES = 4 << 30, 8 << 30
-OLD_DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 # The module of a weight, as the coordinator groups weights into blocks.
 _NUMBERED_MODULE = re.compile(r"(.*\.transformer_blocks\.\d+|(?:.*?\.)??\d+(?:\.\d+)?)\.")
 
@@ -169,8 +165,6 @@ class _Upload:
             try:
                 return self._send_files()
             except ClusterError as e:
-                if lacks_route(e):
-                    return self._send_as_blobs()
                 if e.code != "not_found" or not attempts_left:
                     raise
 
@@ -245,23 +239,3 @@ class _Upload:
                     "changed",
                 ) from None
             raise
-
-    def _send_as_blobs(self) -> None:
-        """Sends the files to a coordinator that has no route for uploads."""
-        problems = [
-            f"{k}, which is {t.dtype}" for f in self.files for k, t in f.tensors.items() if t.dtype not in OLD_DTYPES
-        ]
-        if self.meter.total > OLD_STORE_BYTES or any(f.size > OLD_FILE_BYTES for f in self.files):
-            problems.append(f"{cluster.size(self.meter.total)} of weights")
-        if problems:
-            raise ClusterError(
-                f"the coordinator is too old for {problems[0]}; "
-                "install this node pack's version of distorch on every PC",
-                "unsupported",
-            )
-        for file, hashed in zip(self.files, self.hashes):
-            self._await_hashes([hashed])
-            if self.client.probe_blob(file.digest, self.call):
-                self.meter.skip(file.size)
-            else:
-                self._put(f"/v1/blobs/{file.digest}", file, self.call)

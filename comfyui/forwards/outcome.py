@@ -36,7 +36,7 @@ def _parse(metadata: dict[str, str], key: str, kind: type) -> Any:
 
 
 def _list_members(metadata: dict[str, str]) -> list[dict[str, Any]]:
-    """Returns the GPUs that have shared a stage of a forward. An older coordinator names none."""
+    """Returns the GPUs that have shared a stage of a forward."""
     members = (each for each in _parse(metadata, "members", list) if isinstance(each, dict))
     return [each for each in members if each.keys() >= {"node_name", "device", "share", "heads"}]
 
@@ -114,7 +114,7 @@ class Outcome:
         return timing.ClusterRun(tuple(self.list_pcs()), numerics_class, ", ".join(shares), self.kernel_note)
 
     def record(self, metadata: dict[str, str], seconds: float = 0.0) -> None:
-        """Adds one answer and the time that it took. An older coordinator reports the stages' nodes but no shares."""
+        """Adds one answer and the time that it took."""
         stages = _parse(metadata, "timing", dict).get("stages") or []
         nodes = _parse(metadata, "shares", list) or stages
         numerics = metadata.get("replica_class") or metadata.get("class", "")

@@ -120,7 +120,7 @@ class _Deployment:
         threading.Thread(target=self.fetch, args=(cluster, body), name="distorch-replicas", daemon=True).start()
 
     def fetch(self, cluster: Cluster, body: dict[str, Any] | None = None) -> None:
-        """Updates the list. It is empty after an error, such as that of an older coordinator."""
+        """Updates the list. It is empty after an error."""
         try:
             client = cluster.client()
             answer = (
@@ -231,7 +231,7 @@ def demand(target: Target, ready: int, expected: int, *, any_class: bool, interv
 def list_replicas(target: Target, *, refresh: bool = False) -> list[Replica]:
     """Returns the replicas of a Target as of the latest demand, or with refresh as of now.
 
-    Unbound runs use the numerics class of the first one. The list is empty if the coordinator is too old.
+    Unbound runs use the numerics class of the first one.
     """
     deployment = forwards_state.replicas.find(target)
     if refresh:

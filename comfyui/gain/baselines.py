@@ -7,23 +7,19 @@ from __future__ import annotations
 
 import collections
 import functools
-import json
-import logging
 import math
-import os
 import sys
+from typing import Any
 
 import comfy.model_management
-import folder_paths
 import torch
 
 from .. import connection
-from ..host import private_file
+from ..host.json_file import JsonFile
+from ..lru import LRU
 from ..prompts import graph
 
-log = logging.getLogger("distorch")
-
-FILE = "distorch-times.json"  # in ComfyUI's user directory
+FILE = JsonFile("distorch-times.json", "the times of ComfyUI alone")
 MAX_ENTRIES = 2000
 
 
@@ -48,9 +44,10 @@ class Baselines:
         self._first_runs: collections.deque[str] = collections.deque(maxlen=MAX_ENTRIES)
 
     @functools.cached_property
-    def _seconds(self) -> dict[str, float]:
-        """The most recently measured entry is last."""
-        return _read()
+    def _seconds(self) -> LRU[str, float]:
+        seconds: LRU[str, float] = LRU(MAX_ENTRIES)
+        seconds.update(FILE.read(_parse) or {})
+        return seconds
 
     @functools.cached_property
     def _setup(self) -> list[str]:
@@ -67,39 +64,18 @@ class Baselines:
 
     def add(self, key: str, seconds: float) -> None:
         name = graph.digest([self._setup, key])
-        known = self._seconds.pop(name, math.inf)
+        known = self._seconds.get(name, math.inf)
         self._seconds[name] = min(known, seconds)
         self._is_changed |= seconds < known
-        if len(self._seconds) > MAX_ENTRIES:
-            del self._seconds[next(iter(self._seconds))]
 
     def save(self) -> None:
         """Writes changes to the file. A ComfyUI without a cluster keeps them in memory."""
         if not self._is_changed or not connection.given():
             return
-        self._is_changed, path = False, _find_file()
-        try:
-            private_file.write(path, json.dumps(self._seconds))
-        except OSError as e:
-            log.warning(
-                "distorch: cannot store the times of ComfyUI alone in %s: %s. "
-                "Check its permissions and the free disk space.",
-                path,
-                e,
-            )
+        self._is_changed = False
+        FILE.write({"seconds": self._seconds})
 
 
-def _find_file() -> str:
-    return os.path.join(folder_paths.get_user_directory(), FILE)
-
-
-def _read() -> dict[str, float]:
-    try:
-        with open(_find_file(), encoding="utf-8") as file:
-            stored = dict(json.load(file))
-    except FileNotFoundError:
-        return {}
-    except (OSError, TypeError, ValueError) as e:
-        log.warning("distorch: cannot read %s: %s. The next local prompts measure its times again.", _find_file(), e)
-        return {}
+def _parse(content: dict[str, Any]) -> dict[str, float]:
+    stored = dict(content["seconds"])
     return {key: value for key, value in stored.items() if isinstance(value, float) and 0 <= value < math.inf}

@@ -4,8 +4,7 @@
 """Translates the conditions that ComfyUI passes to a model into the endpoint's inputs.
 
 A family's rules have their home in the coordinator, which serves them as data in
-GET /v1/models/MODEL. In this module, info is that answer. Its keys may be missing if the
-coordinator is older.
+GET /v1/models/MODEL. In this module, info is that answer.
 """
 
 from __future__ import annotations
@@ -21,7 +20,6 @@ from ..errors import ClusterError
 CONNECTED = "connected_context"  # LTX-2's input for text that has passed the connectors
 CONNECTED_FLAG = "distorch_connected_text"  # the condition that marks such text
 PREPARE_TEXT = "preprocess_text_embeds"  # the method of ComfyUI's LTX-2 that runs the connectors
-DEFAULT_METHODS = ("offset", "index", "uxo")  # for a coordinator that lists none
 METHOD_ALIASES = {"uso": "uxo"}  # as ComfyUI's node for the reference method has it
 
 
@@ -32,7 +30,7 @@ def declared(info: dict[str, Any]) -> dict[str, dict[str, Any]]:
 
 def method_dims(info: dict[str, Any], name: str) -> dict[str, int]:
     """Returns the dims that select a reference method, or refuses the method."""
-    methods = list(info.get("reference_methods") or DEFAULT_METHODS)
+    methods = list(info.get("reference_methods") or ())
     method: str | None = METHOD_ALIASES.get(name, name)
     if method not in methods and method not in (info.get("unsupported_reference_methods") or ()):
         method = info.get("other_reference_method")

@@ -43,7 +43,7 @@ def find_unknown(cluster: Cluster, name: str) -> loading.File | None:
         try:
             return loading.path(cluster, folder, name)
         except ClusterError as e:
-            if e.code not in ("not_found", "bad_request", "unsupported"):  # the last is from an older coordinator
+            if e.code not in ("not_found", "bad_request"):
                 raise
     return None
 

@@ -17,7 +17,7 @@ import torch
 from PIL import Image
 
 from .. import nodes, wire
-from ..cluster import lacks_route, seconds
+from ..cluster import seconds
 from ..endpoint import state as endpoint_state
 from ..errors import ClusterError, shown
 from . import state as node_classes_state
@@ -26,7 +26,6 @@ from .quality_prompt import EXACT, METHOD, timer_key
 MAX_FRAMES = 8  # that the coordinator measures
 MAX_BYTES = 64 << 20  # of these frames, unless a single one is larger
 TIMEOUT_SECONDS = 120
-OLD_COORDINATOR = "the coordinator is too old to compare images; install this version of distorch on its machine"
 
 Frames = list[torch.Tensor]  # each uint8 [height, width, 3]
 
@@ -103,12 +102,7 @@ def _request_report(model: str, rendering: dict[str, Any], chosen: list[int], si
     def post() -> Any:
         return endpoint_state.cluster.client().call("POST", "/v1/quality", body, headers, TIMEOUT_SECONDS)
 
-    try:
-        return json.loads(endpoint_state.waiter.retry(post, endpoint_state.cluster.client, needs_pc=lambda _: False))
-    except ClusterError as e:
-        if lacks_route(e):
-            raise ClusterError(OLD_COORDINATOR, "unsupported") from None
-        raise
+    return json.loads(endpoint_state.waiter.retry(post, endpoint_state.cluster.client, needs_pc=lambda _: False))
 
 
 def save_frames(frames: Iterable[torch.Tensor]) -> list[dict[str, str]]:

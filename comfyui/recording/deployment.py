@@ -38,9 +38,6 @@ log = logging.getLogger("distorch")
 
 MAX_GRAPHS = 8  # of one request for a deployment
 MIN_CHECKED_BYTES = 16 << 20  # of a forward's inputs; smaller ones are sent without asking for the limit
-OLD_COORDINATOR = (
-    "the coordinator is too old to run recorded models; install this node pack's version of distorch on every PC"
-)
 
 
 class NoRoom(ClusterError):
@@ -56,7 +53,6 @@ class RecordedTarget(Target):
         self._graphs_lock = threading.Lock()
         self._graphs: LRU[str, GraphBlob] = LRU(MAX_GRAPHS)  # by Graph.digest
         self._in_use: set[str] = set()  # those of the current run
-        self.takes_bundles: bool | None = None  # of inputs; None until the coordinator is asked in this run
 
     def remember(self, graph: Graph) -> GraphBlob:
         """Adds a graph to the next request for a deployment, and returns its blob."""
@@ -79,7 +75,7 @@ class RecordedTarget(Target):
 
     def end_run(self, run: remote.Run) -> None:
         with self._graphs_lock:
-            self._in_use, self.takes_bundles = set(), None
+            self._in_use = set()
         if run.forwards:
             self.cluster.last[self.part] = run.summary()
 
@@ -104,9 +100,6 @@ class RecordedTarget(Target):
                 elif e.code not in ("conflict", "bad_request") or not attempts_left or not self.drop_earlier_graphs():
                     raise
         raise AssertionError("the last attempt returns or raises")
-
-    def _deploy(self, workload: dict, call: Call, wanted: dict) -> dict:
-        raise ClusterError(OLD_COORDINATOR, "unsupported")
 
 
 class RecordedForward(remote.Request):
@@ -137,16 +130,12 @@ class RecordedForward(remote.Request):
         small = {str(i): data for i, data in inputs.items() if i not in large}
         return ["recorded", self.graph.digest, [[i, blob.digest] for i, blob in large.items()]], small
 
-    def _read_limit(self, name: str) -> int:
-        """Returns a limit of the coordinator, or 0 if its version has no such limit."""
-        return int((self.client.get("/v1", call=self.call).get("limits") or {}).get(name) or 0)
-
     def _check_size(self) -> None:
         """Raises the coordinator's error for a body that is too large, before any placement or upload."""
         size = sum(given.data.numel() for i, given in enumerate(self.graph.inputs) if i not in self.kept)
         if size >= MIN_CHECKED_BYTES:
-            limit = self._read_limit("forward_bytes")
-            if limit and size > limit:
+            limit = self.client.get("/v1", call=self.call)["limits"]["forward_bytes"]
+            if size > limit:
                 raise ClusterError(
                     f"the forward's inputs have {size >> 20} MiB, and the coordinator accepts {limit >> 20} MiB; "
                     "use a smaller image or video, or a tiled node",
@@ -159,9 +148,6 @@ class RecordedForward(remote.Request):
         self.target.demand_query = self.of.routing.query(self.target) if is_first_step else ""
         name = self.target.ready({}, self.call, self.of.id, self.of.wanted)
         self.of.notify(self.target.notices)
-        if self.bundle is not None and self.target.takes_bundles is None:
-            self.target.takes_bundles = self._read_limit("bundled_inputs") > 0
-        self.bundle = self.bundle if self.target.takes_bundles else None
         for blob in filter(None, (self.blob, self.bundle, *self.kept.values())):
             blob.upload(self.client, self.call)
         return name
@@ -174,9 +160,6 @@ class RecordedForward(remote.Request):
         if e.code == "unplaced" and self.target.owned:
             self.target.remember(self.graph)
             self.target.forget()
-            return True
-        if e.code == "bad_request" and self.bundle is not None and not self._read_limit("bundled_inputs"):
-            self.target.takes_bundles = False  # the run has failed over to an older coordinator
             return True
         return super()._recover(e)
 

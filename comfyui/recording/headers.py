@@ -17,7 +17,7 @@ import torch
 
 from .. import recording, wire
 from ..client import PATIENCE_SECONDS
-from ..cluster import Cluster, lacks_route, memory_size
+from ..cluster import Cluster, memory_size
 from ..endpoint import downloads
 from ..endpoint.meter import Meter
 from ..errors import ClusterError
@@ -29,7 +29,6 @@ MAX_SMALL_ELEMENTS = 16  # of a tensor that stays in ComfyUI, as in a header
 # Agents dequantise. With the last, a newer ComfyUI would choose an attention kernel by its own GPU.
 HIDDEN_TENSORS = (".comfy_quant", "scaled_fp8", ".comfy_attention.config")
 QUANTISATION_METADATA = "_quantization_metadata"
-OLD_COORDINATOR = "the coordinator is too old for this loader: update distorch on the cluster's machines"
 TOKENISER = "spiece_model"  # a tensor of ComfyUI's files. Agents build it from the metadata of a GGUF file.
 
 
@@ -47,12 +46,7 @@ class File(str):
 
 def get(cluster: Cluster, route: str, **query: str) -> Any:
     """Returns the JSON answer of a route below /v1/files."""
-    try:
-        return cluster.client().get(f"/v1/files{route}?{urllib.parse.urlencode(query)}", 120)
-    except ClusterError as e:
-        if lacks_route(e):
-            raise ClusterError(OLD_COORDINATOR, "unsupported") from None
-        raise
+    return cluster.client().get(f"/v1/files{route}?{urllib.parse.urlencode(query)}", 120)
 
 
 def path(cluster: Cluster, folder: str, name: str, reference: str = "") -> File:

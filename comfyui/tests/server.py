@@ -106,6 +106,7 @@ class Server:
     def __init__(self, model=None):
         self.model = model or globals()["model"]()
         self.blobs, self.deployments, self.forwards, self.requests, self.cancelled = {}, {}, [], [], []
+        self.placed = []  # the name of each deployment that a request has created or changed
         self.fault, self.absent = None, []
         self.coordinators = []  # that answers name
         self.plan = None  # an answer to every plan instead of the usual one
@@ -114,6 +115,7 @@ class Server:
         self.connections, self.closed = [], False
         self.gate = threading.Event()  # forwards wait for it
         self.replicas, self.demands = None, queue.Queue()  # without replicas, it lacks their route
+        self.about = {"node_protocol": 2, "limits": {"forward_bytes": 1 << 30}}  # more fields of GET /v1
         self.told = {}  # more metadata of each answer
         self.gate.set()
         self.entered = threading.Semaphore(0)
@@ -212,12 +214,15 @@ class Handler(BaseHTTPRequestHandler):
                 {
                     "version": "test",
                     "protocol": 1,
+                    **s.about,
                     "cluster": "c",
                     "client": {"name": "studio", "scopes": ["run", "deploy", "lend"]},
                 },
             )
-        if self.command == "POST" and (path == "/v1/deployments" or parts[-1] == "check"):
-            return self.fail(404, "not_found", "there is no route POST " + path, {"unknown_route": True})  # as an older coordinator
+        if path == "/v1/files":
+            return self.reply(200, {"files": []})
+        if parts[1] == "files":
+            return self.fail(404, "not_found", "no node has this file")
         if parts[1] == "nodes":
             return self.reply(
                 200,
@@ -238,7 +243,7 @@ class Handler(BaseHTTPRequestHandler):
             )
         if parts[1] == "models":
             if len(parts) > 2:
-                return self.named(urllib.parse.unquote(parts[2]))
+                return self.named(urllib.parse.unquote(parts[2]), parts[-1] == "check")
             return self.reply(
                 200,
                 {"models": [LORA, {k: v for k, v in s.model.items() if k not in ("inputs", "tensors")}]},
@@ -274,12 +279,13 @@ class Handler(BaseHTTPRequestHandler):
 
     do_GET = do_PUT = do_POST = do_DELETE = do_HEAD = handle_request
 
-    def named(self, name):
+    def named(self, name, is_check):
         m = self.state.model
-        if name in (m["id"], m["name"], m["name"].partition(".")[0]):
-            return self.reply(200, m)
-        other = self.state.others.get(name, (404, "not_found", f'no model "{name}" here; there is {m["name"]}'))
-        return self.reply(200, other) if isinstance(other, dict) else self.fail(*other)
+        if name not in (m["id"], m["name"], m["name"].partition(".")[0]):
+            m = self.state.others.get(name, (404, "not_found", f'no model "{name}" here; there is {m["name"]}'))
+        if not isinstance(m, dict):
+            return self.fail(*m)
+        return self.reply(200, {"id": m["id"], "version": "v1", "changed": False, "warning": ""} if is_check else m)
 
     def blob(self, name, body):
         if self.command == "HEAD":
@@ -291,20 +297,30 @@ class Handler(BaseHTTPRequestHandler):
 
     def deployment(self, parts, body):
         s = self.state
+        if self.command == "POST" and len(parts) == 2:
+            return self.acquire(json.loads(body))
         if len(parts) == 2:
             return self.reply(200, {"deployments": [s.deployment(n) for n in s.deployments]})
-        if self.command == "PUT":
-            with s.lock:
-                spec = s.deployments[parts[2]] = json.loads(body)
-                if "with" in spec:  # the second model of a pair has a deployment of its own
-                    rest = {k: v for k, v in spec.items() if k != "with"}
-                    s.deployments[parts[2] + ".low"] = {**rest, "model": spec["with"]}
-            return self.reply(200, s.deployment(parts[2]))
         if parts[2] not in s.deployments:
             return self.fail(404, "not_found", f"no deployment {parts[2]} here")
         if len(parts) == 3:
             return self.reply(200, s.deployment(parts[2]))
         return self.replicas(body) if parts[3] == "replicas" else self.forward(body)
+
+    def acquire(self, request):
+        """Keeps the deployment of that name if it takes the request, and otherwise replaces it."""
+        s, name, spec = self.state, request["name"], request["spec"]
+        with s.lock:
+            there = s.deployments.get(name, {})
+            is_alike = all(there.get(key) == value for key, value in spec.items() if key != "workload")
+            workloads = [spec["workload"], *request["also"], *([there.get("workload", {})] if is_alike else [])]
+            spec["workload"] = {key: max(w.get(key, 0) for w in workloads) for each in workloads for key in each}
+            if not is_alike or spec["workload"] != there.get("workload"):
+                s.deployments[name] = spec
+                s.placed.append(name)
+            if "with" in spec:  # the second model of a pair has a deployment of its own
+                s.deployments[name + ".low"] = {**{k: v for k, v in spec.items() if k != "with"}, "model": spec["with"]}
+        return self.reply(200, s.deployment(name))
 
     def replicas(self, body):
         if self.state.replicas is None:

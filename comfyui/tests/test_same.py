@@ -13,28 +13,12 @@ from comfyui import same
 
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 
-# Of BLAKE3's own test vectors: bytes that count to 250 again and again.
-HASHES = {
-    0: "af1349b9f5f9a1a6a0404dea36dcc949",
-    1: "2d3adedff11b61f14c886e35afa03673",
-    1024: "42214739f095a406f3fc83deb889744a",
-    1025: "d00278ae47eb27b34faecf67b4fe263f",
-    7168: "61da957ec2499a95d6b8023e2b0e604e",
-    5_000_000: "1ab09ef1af116159d8d394fc5a13c258",  # more than are hashed together
-}
-
 
 class Same(unittest.TestCase):
-    def test_blake3(self):
-        data = bytes(range(251)) * 20_000
-        for n, want in HASHES.items():
-            self.assertEqual(same.blake3(data[:n])[:32], want, n)
-
-    def test_blake3_uses_the_package_of_comfyui(self):
-        package = mock.Mock()
-        with mock.patch.dict(sys.modules, blake3=package):
-            self.assertIs(same.blake3(b"abc"), package.blake3.return_value.hexdigest.return_value)
-        package.blake3.assert_called_once_with(b"abc")
+    def test_a_missing_blake3_is_named_and_skips_no_comparison(self):
+        path = os.path.join(ROOT, "demo", "demo.safetensors")
+        with mock.patch.dict(sys.modules, blake3=None), mock.patch.dict(same._known, clear=True):
+            self.assertRaisesRegex(same.ClusterError, "-m pip install blake3", same.identity, path)
 
     def test_gguf(self):
         """Of ten tensor types; `distorch models inspect` says the same."""

@@ -45,7 +45,7 @@ def for_model(cluster: Cluster, model: str) -> dict[str, Any]:
 def for_deployment(client: Client, name: str, steps: int) -> dict[str, Any]:
     """Returns the comparison for a deployment's model and size. It is empty if there is no forecast.
 
-    Its key steps has the number that was counted. That is the model's usual one for 0, and with an older coordinator.
+    Its key steps has the number that was counted. That is the model's usual one for 0.
     """
     quoted = urllib.parse.quote(name, safe="")
     deployment = client.get(f"/v1/deployments/{quoted}", TIMEOUT_SECONDS)
@@ -71,7 +71,7 @@ def _for_recorded_file(client: Client, file_id: str) -> dict[str, Any]:
 def _request(client: Client, query: str, spec: dict[str, Any]) -> dict[str, Any]:
     endpoint_state.machine.report(client)
     plan = client.send("POST", f"/v1/plan?verdict=true{query}", spec, TIMEOUT_SECONDS)
-    verdict = (plan.get("report") or {}).get("verdict") or {}  # an older coordinator ignores the query
+    verdict = (plan.get("report") or {}).get("verdict") or {}
     found: dict[str, Any] = verdict.get("comparison") or {}
     steps = (verdict.get("request") or {}).get("steps", 0)
     return {**found, "steps": steps} if found.get("comfyui_node") in endpoint_state.machine.nodes else {}

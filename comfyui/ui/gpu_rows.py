@@ -261,7 +261,6 @@ def _describe_frozen(machine: Content) -> Status:
 
 
 def _explain_pause(name: str, problems: list[Content]) -> Status:
-    """An older coordinator does not report the pause's cause as a code."""
     cause = problems[0].get("subject") if problems else None
     details = _describe_problems(problems)
     if cause == PAUSED_BY_OWNER:

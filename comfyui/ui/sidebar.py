@@ -16,7 +16,7 @@ from typing import Any
 from .. import boundary, connection
 from ..checking import state as checking_state
 from ..client import Client
-from ..cluster import Cluster, lacks_route, seconds
+from ..cluster import Cluster, seconds
 from ..endpoint import state as endpoint_state
 from ..errors import ClusterError, Unreachable
 from ..forwards import outcome
@@ -32,7 +32,7 @@ MAX_LIMITS = 8  # problems of machines that the tab shows
 
 
 def describe(cluster: Cluster) -> dict[str, Any]:
-    """Returns the tab's content. Its state is ready, no_connection, old_coordinator or error."""
+    """Returns the tab's content. Its state is ready, no_connection or error."""
     content = _describe_cluster(cluster)
     if boundary.notices:
         content["turned_off"] = boundary.list_sentences()
@@ -56,9 +56,6 @@ def _describe_cluster(cluster: Cluster) -> dict[str, Any]:
         client = cluster.client()
         summary = client.get("/v1/summary", TIMEOUT_SECONDS)
     except ClusterError as e:
-        if lacks_route(e):
-            fix = "Install this version of distorch on the coordinator's machine. Workflows run without the update."
-            return _problem("old_coordinator", "The coordinator is too old for this tab.", fix)
         if waiting := endpoint_state.waiter.describe():
             return _problem("error", "The queue waits for the cluster, and continues when it answers.", waiting)
         if isinstance(e, Unreachable) and connection.is_managed():  # the setup screen shows the start or the failure
@@ -130,7 +127,7 @@ def _problem(state: str, what: str, fix: str, command: str = "") -> dict[str, An
 
 
 def _describe_limits(machines: list[dict[str, Any]]) -> list[dict[str, str]]:
-    """Returns the problems of all machines, worst first. An older coordinator reports none."""
+    """Returns the problems of all machines, worst first."""
     problems = [problem for machine in machines for problem in machine.get("problems") or []]
     missing = [machine["name"] for machine in machines if machine.get("state") == "missing"]
     if connection.is_managed() and not any(machine["local"] for machine in machines if machine["name"] not in missing):

@@ -2709,11 +2709,12 @@ components:
         error: {type: string, description: of a copy that waits for its retry}
     About:
       type: object
-      required: [version, protocol, cluster, client, limits]
+      required: [version, protocol, node_protocol, cluster, client, limits]
       additionalProperties: false
       properties:
         version: {type: string}
         protocol: {const: 1}
+        node_protocol: {type: integer, description: the protocol number between nodes}
         cluster: {type: string}
         client:
           type: object

@@ -461,7 +461,7 @@ func (s *Server) about(w http.ResponseWriter, r *http.Request, c Client) error {
 		return err
 	}
 	writeJSON(w, http.StatusOK, map[string]any{
-		"version": v.Version, "protocol": Protocol, "cluster": v.Cluster,
+		"version": v.Version, "protocol": Protocol, "node_protocol": v.ProtocolMax, "cluster": v.Cluster,
 		"client": map[string]any{"name": c.Name, "scopes": append([]coordinator.Scope{}, c.Scopes...), "expires": c.Expires.UTC().Format(time.RFC3339)},
 		"limits": struct {
 			Limits

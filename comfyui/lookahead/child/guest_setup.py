@@ -39,7 +39,7 @@ def build(offer_path: str, host: Mapping[str, Any], work_folder: str) -> dict[st
         os.makedirs(folder, exist_ok=True)
     setup["secret_files"] += host["secret_files"]
     setup["flags"]["gpu_only"] = False  # The sender would get its results on the GPU.
-    setup["allows_all_nodes"] = host.get("allows_all_nodes") is True  # An older agent knows no such consent.
+    setup["allows_all_nodes"] = host.get("allows_all_nodes") is True
     setup["kernel_cache"] = host["kernel_cache"] if setup["allows_all_nodes"] else ""
     if setup["kernel_cache"]:
         os.environ.pop("TORCH_DISABLE_NATIVE_JIT", None)

@@ -103,11 +103,8 @@ def read_as_guest(channel: Any, rules: Any, incoming: IO[bytes], inbox: Inbox) -
         os._exit(0)
 
 
-def read_guest_setup(channel: Any, rules: Any, incoming: IO[bytes], offer_path: str) -> tuple[Any, bool]:
-    """Reads the first messages of this PC's agent and of the other PC.
-
-    Returns a messages.GuestSetup, and whether the other PC accepts heartbeats during the start.
-    """
+def read_guest_setup(channel: Any, rules: Any, incoming: IO[bytes], offer_path: str) -> Any:
+    """Returns a messages.GuestSetup from the first messages of this PC's agent and of the other PC."""
     is_control, host, _ = channel.receive_frame(incoming)
     if not is_control:
         raise ValueError("only distorch's agent can start a guest")
@@ -116,7 +113,7 @@ def read_guest_setup(channel: Any, rules: Any, incoming: IO[bytes], offer_path: 
     guest_setup = load_module("distorch_guest_setup", "lookahead", "child", "guest_setup.py")
     setup = guest_setup.build(offer_path, host, load_confinement().work_folder(host["scratch"]))
     guest_setup.apply_precision(setup, hello, rules.PRECISION_FLAGS)
-    return setup, hello.get("accepts_early_heartbeats") is True
+    return setup
 
 
 @functools.cache
@@ -235,7 +232,7 @@ def main() -> None:
     try:
         if is_guest:
             rules = load_module("distorch_guest_rules", "lookahead", "protocol", "guest.py")
-            setup, accepts_early_heartbeats = read_guest_setup(channel, rules, incoming, sys.argv[2])
+            setup = read_guest_setup(channel, rules, incoming, sys.argv[2])
             read = functools.partial(read_as_guest, channel, rules, incoming, inbox)
         else:
             setup, _ = channel.receive(incoming)
@@ -244,7 +241,7 @@ def main() -> None:
         def start_threads() -> None:
             threading.Thread(target=read, daemon=True).start()
             if is_guest:
-                threading.Thread(target=sender.send_heartbeats, args=(accepts_early_heartbeats,), daemon=True).start()
+                threading.Thread(target=sender.send_heartbeats, daemon=True).start()
 
         worker, ready = start_worker(setup, launch, start_threads, sender, is_guest)
     except launch.GPUError as error:

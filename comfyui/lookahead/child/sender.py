@@ -55,7 +55,7 @@ class Sender:
             else:
                 self._urgent.append(_Frame(message, bytes(payload), is_control))
 
-    def send_heartbeats(self, includes_start: bool) -> None:
+    def send_heartbeats(self) -> None:
         """Returns only when the pipe is closed. During the start, a heartbeat shows that the guest uses CPU time."""
         heartbeat: messages.Heartbeat = {"type": "heartbeat"}
         reported_seconds = 0.0
@@ -63,7 +63,7 @@ class Sender:
             while True:
                 time.sleep(HEARTBEAT_SECONDS)
                 cpu_seconds = time.process_time()
-                if self.is_ready or includes_start and cpu_seconds - reported_seconds >= MIN_CPU_SECONDS:
+                if self.is_ready or cpu_seconds - reported_seconds >= MIN_CPU_SECONDS:
                     reported_seconds = cpu_seconds
                     self.send(heartbeat)
 

@@ -63,7 +63,7 @@ def _set_household(state: State, household: Household) -> None:
     if set(household.excluded) - set(state.household.excluded):
         state.epoch += 1  # The children's caches hold texts that such a GPU has encoded.
     were_on = {gpu.name for gpu in state.household.gpus if gpu.is_on}
-    switched_off = {gpu.name for gpu in household.gpus if not gpu.is_on and gpu.is_excludable}
+    switched_off = {gpu.name for gpu in household.gpus if not gpu.is_on}
     state.gpus_to_free = (state.gpus_to_free | were_on) & switched_off
     state.household = household
     if state.running is not None and state.running.gpu in household.excluded:

@@ -75,7 +75,7 @@ class ClusterRead(Event):
 @dataclass(frozen=True)
 class EstimatesRead(Event):
     subject: Subject
-    estimates: Estimates  # It is empty if the coordinator has no forecast, is too old or does not answer.
+    estimates: Estimates  # It is empty if the coordinator has no forecast or does not answer.
 
 
 @dataclass(frozen=True)

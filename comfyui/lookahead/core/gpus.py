@@ -52,7 +52,6 @@ class GPU:
     lost_cause: str = ""  # Why its agent cannot open it.
     is_claimed: bool = False  # ComfyUI's workflows use it as a further GPU. At most a direct child may use it too.
     is_duplicate: bool = False  # Another agent of its PC lists it too.
-    is_excludable: bool = True  # An older coordinator accepts only nodes in excludes.
     uuid: str = ""  # It is set if a child can select this GPU, and so compute on it directly.
     accepts_guests: bool = False  # It is in another PC, whose agent starts a guest child for direct jobs.
     confines_guests: bool = False  # Its guest's reads are limited, so that guest also runs unlisted nodes.
@@ -145,8 +144,7 @@ class Household:
     @property
     def shared_excludes(self) -> tuple[str, ...]:
         """The GPUs that take no part in a shared image."""
-        unwanted = (gpu for gpu in self.gpus if gpu.name in self.excluded or gpu.is_withheld)
-        return tuple(gpu.name for gpu in unwanted if gpu.is_excludable)
+        return tuple(gpu.name for gpu in self.gpus if gpu.name in self.excluded or gpu.is_withheld)
 
     @property
     def helper_names(self) -> set[str]:

@@ -14,7 +14,7 @@ import folder_paths
 
 from ... import connection
 from ...endpoint import state as endpoint_state
-from ...host import user_settings
+from ...host import text_file, user_settings
 from ...setup import data_dirs, marker
 from ..core.options import ALL_TOGETHER, AUTOMATIC, LIST_FILE, THIS_GPU, UNCHOSEN, Permissions, Settings
 from ..protocol import messages
@@ -78,7 +78,7 @@ def _read_list() -> frozenset[str]:
             raw = file.read(1 << 20)
     except OSError:
         return frozenset()
-    return _split_names(raw.decode("utf-16" if raw.startswith(b"\xff\xfe") else "utf-8-sig", errors="replace"))
+    return _split_names(text_file.decode(raw))
 
 
 def _split_names(text: str) -> frozenset[str]:

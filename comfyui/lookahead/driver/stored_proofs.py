@@ -6,18 +6,12 @@
 from __future__ import annotations
 
 import json
-import logging
-import os
 import threading
 from collections.abc import Container
 
-import folder_paths
+from ...host.json_file import JsonFile
 
-from ...host import private_file
-
-log = logging.getLogger("distorch")
-
-FILE = "distorch-versions.json"
+FILE = JsonFile("distorch-versions.json", "the checks of ComfyUI's versions")
 MAX_PROOFS = 1024
 MAX_STORED_BYTES = 1 << 20
 
@@ -46,24 +40,13 @@ class Store:
             self._write([(pair, key) for pair, key in self._load() if pair not in pairs or key not in keys])
 
     def _write(self, proofs: list[tuple[str, str]]) -> None:
-        while len(text := json.dumps(proofs)) > MAX_STORED_BYTES:
+        while len(json.dumps(proofs)) > MAX_STORED_BYTES:
             proofs = proofs[1 + len(proofs) // 8 :]
         self._proofs = proofs
-        try:
-            private_file.write(_find_path(), text)
-        except OSError as error:
-            log.warning("distorch: cannot write %s (%s); make its folder writable", _find_path(), error)
+        FILE.write({"proofs": proofs})
 
     def _load(self) -> list[tuple[str, str]]:
         """A missing or damaged file counts as empty."""
         if self._proofs is None:
-            try:
-                with open(_find_path(), "rb") as file:
-                    self._proofs = [(str(pair), str(key)) for pair, key in json.loads(file.read(MAX_STORED_BYTES))]
-            except (OSError, RecursionError, TypeError, ValueError):
-                self._proofs = []
+            self._proofs = FILE.read(lambda content: [(str(pair), str(key)) for pair, key in content["proofs"]]) or []
         return self._proofs
-
-
-def _find_path() -> str:
-    return os.path.join(folder_paths.get_user_directory(), FILE)

@@ -101,7 +101,6 @@ class Hello(TypedDict):
     type: Literal["hello"]
     flags: list[str]  # The precision flags that are set.
     fast: list[str]
-    accepts_early_heartbeats: bool  # An older pack omits it, and would end the stream at a heartbeat before GuestReady.
 
 
 class GuestFile(TypedDict):
@@ -186,11 +185,11 @@ class Sources(TypedDict):
 
     comfyui: str
     version: str  # Only for messages and the history.
-    distorch: str  # It names guest.PROTOCOL_VERSION. An older pack sends the digest of its source.
+    distorch: str  # It names guest.PROTOCOL_VERSION.
     device: str  # The type of its GPU.
     classes: dict[str, str]  # It maps each class that a guest accepts to its pack's digest, or to "" for ComfyUI's.
-    follows_rule: bool  # Otherwise those are only the classes of guest_nodes.txt. An older pack omits it.
-    allows_all_nodes: bool  # Those include the classes of all its packs. An older pack omits it.
+    follows_rule: bool  # Otherwise those are only the classes of guest_nodes.txt.
+    allows_all_nodes: bool  # Those include the classes of all its packs.
 
 
 class Heartbeat(TypedDict):

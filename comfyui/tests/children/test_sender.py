@@ -85,19 +85,18 @@ class Order(unittest.TestCase):
 
 
 class Heartbeats(unittest.TestCase):
-    def list_heartbeats(self, includes_start, is_ready):
+    def list_heartbeats(self, is_ready):
         """Returns the number of each interval that has ended with a heartbeat."""
         sent = []
         clock = mock.Mock(**{"process_time.side_effect": [1.0, 1.0, 1.06, 1.12, 1.12, OSError]})
         pipe = sender.Sender(lambda *frame: sent.append(clock.sleep.call_count))
         pipe.is_ready = is_ready
         with mock.patch.object(sender, "time", clock):
-            pipe.send_heartbeats(includes_start)
+            pipe.send_heartbeats()
         return sent
 
     def test_a_starting_guest_sends_one_only_after_it_has_used_cpu_time(self):
-        self.assertEqual(self.list_heartbeats(includes_start=True, is_ready=False), [1, 4])
+        self.assertEqual(self.list_heartbeats(is_ready=False), [1, 4])
 
-    def test_an_older_pack_gets_them_only_from_a_ready_guest(self):
-        self.assertEqual(self.list_heartbeats(includes_start=False, is_ready=False), [])
-        self.assertEqual(self.list_heartbeats(includes_start=False, is_ready=True), [1, 2, 3, 4, 5])
+    def test_a_ready_guest_sends_one_in_each_interval(self):
+        self.assertEqual(self.list_heartbeats(is_ready=True), [1, 2, 3, 4, 5])

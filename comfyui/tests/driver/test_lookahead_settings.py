@@ -47,7 +47,7 @@ class Files(unittest.TestCase):
         self.assertEqual(settings.read(previous), previous)
 
     def test_the_list_of_nodes_is_read_as_editors_write_it(self):
-        for encoding in ("utf-8", "utf-8-sig", "utf-16"):
+        for encoding in ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"):
             with self.subTest(encoding):
                 (self.folder / "distorch-lookahead.txt").write_text("My-Pack # reviewed\r\n\r\nStyler\n", encoding)
                 self.assertEqual(settings.read().permissions, Permissions(listed=frozenset({"my-pack", "styler"})))

@@ -96,8 +96,8 @@ class Lists(Laptop):
             self.restart()
             self.assertEqual(self.files.list_names("vae"), [])
 
-    def test_only_other_pcs_count_and_an_old_coordinator_names_none(self):
-        for fields, expected in (({"holders": ["den"]}, ()), ({"holders": []}, ()), ({"id": "1"}, ("attic",))):
+    def test_only_other_pcs_count(self):
+        for fields, expected in (({"holders": ["den"]}, ()), ({"holders": []}, ()), ({"holders": ["attic"]}, ("attic",))):
             self.refresh(f"vae/{AE}", **fields)
             self.assertEqual(self.files.find_holders("vae", AE), expected)
 
@@ -118,7 +118,7 @@ class Lists(Laptop):
         self.refresh(*(f"vae/{name}" for name in names), f"custom_nodes/{AE}")
         self.assertEqual((self.files.list_names("vae"), self.files.list_names("custom_nodes")), (good, []))
         rows = [*(["vae", name, ["attic"]] for name in [*names, 7]), ["vae", AE, ["<i>"]], ["vae", AE, "attic"]]
-        (self.folder / remote_files.FILE).write_text(json.dumps({"version": 1, "files": rows}))
+        (self.folder / remote_files.FILE.name).write_text(json.dumps({"version": 1, "files": rows}))
         self.restart()
         self.assertEqual(self.files.list_names("vae"), good)
 
@@ -129,7 +129,7 @@ class Lists(Laptop):
 
     def test_a_damaged_list_is_ignored(self):
         for content in (b"", b"\xff", b"[]", b"[" * 100_000, b'{"version": 1, "files": [[1]]}'):
-            (self.folder / remote_files.FILE).write_bytes(content)
+            (self.folder / remote_files.FILE.name).write_bytes(content)
             with self.assertLogs("distorch", "WARNING"):
                 self.restart()
             self.assertEqual(self.files.list_names("vae"), [])

@@ -18,7 +18,7 @@ NO_TIMES = StoredTimes({}, {})
 
 class File(unittest.TestCase):
     def setUp(self):
-        self.path = pathlib.Path(stored_times.find_path())
+        self.path = pathlib.Path(stored_times.FILE.path)
         os.makedirs(self.path.parent, exist_ok=True)
         self.path.unlink(missing_ok=True)
         self.addCleanup(self.path.unlink, missing_ok=True)
@@ -39,4 +39,4 @@ class File(unittest.TestCase):
                 self.path.write_text(text, encoding="utf-8")
                 with self.assertLogs("distorch", "WARNING") as logs:
                     self.assertEqual(stored_times.read(), NO_TIMES)
-                self.assertIn(stored_times.FILE, logs.output[0])
+                self.assertIn(stored_times.FILE.name, logs.output[0])

@@ -87,7 +87,7 @@ class Store(unittest.TestCase):
     def test_a_proof_outlasts_a_restart_for_its_two_versions(self) -> None:
         folder = self.enterContext(tempfile.TemporaryDirectory())
         self.enterContext(mock.patch.dict(os.environ, DISTORCH_TEST_USER=folder))
-        pathlib.Path(folder, stored_proofs.FILE).write_bytes(b"[1, {")
+        pathlib.Path(folder, stored_proofs.FILE.name).write_bytes(b"[1, {")
         stored_proofs.Store().add("pair", "key")
         restarted = stored_proofs.Store()
         self.assertEqual((restarted.list_keys("pair"), restarted.list_keys("other")), ({"key"}, set()))

@@ -16,5 +16,5 @@ class Removal(unittest.TestCase):
     def test_every_json_file_of_the_pack_is_deleted(self):
         sources = [path for path in PACK.rglob("*.py") if "tests" not in path.relative_to(PACK).parts]
         texts = (path.read_text(encoding="utf-8") for path in sources)
-        names = {name for text in texts for name in re.findall(r'FILE = "(distorch-[\w-]+\.json)"', text)}
+        names = {name for text in texts for name in re.findall(r'FILE = (?:JsonFile\()?"(distorch-[\w-]+\.json)"', text)}
         self.assertEqual(names, {marker.FILE, *marker.RESULT_FILES})

@@ -837,7 +837,7 @@ class Storage(unittest.TestCase):
         stored_origins.write(stored)
         self.assertEqual(stored_origins.read(), stored)
         for text in ("", "[]", '{"version": 2}', '{"version": 1, "salt": "", "origins": [], "samplings": {"a": 3}}'):
-            with open(stored_origins.find_path(), "w", encoding="utf-8") as file:
+            with open(stored_origins.FILE.path, "w", encoding="utf-8") as file:
                 file.write(text)
             with self.assertLogs("distorch", "WARNING"):
                 read = stored_origins.read()

@@ -26,7 +26,7 @@ class Gain(unittest.TestCase):
     def setUp(self) -> None:
         folder = self.enterContext(tempfile.TemporaryDirectory())
         self.enterContext(mock.patch.dict(os.environ, DISTORCH_TEST_USER=folder, DISTORCH_CONNECTION="line"))
-        self.now, self.file = 0.0, pathlib.Path(folder, baselines.FILE)
+        self.now, self.file = 0.0, pathlib.Path(folder, baselines.FILE.name)
         self.restart()
 
     def restart(self) -> None:

@@ -25,6 +25,8 @@ export type About = {
     /** maximum size of all blobs; the least recently used are evicted */
     store_bytes: number;
   };
+  /** the protocol number between nodes */
+  node_protocol: number;
   protocol: 1;
   version: string;
 };

@@ -40,7 +40,6 @@ class Estimates:
     exceeds_ram: bool = False  # The models exceed ComfyUI's GPU and RAM together, so ComfyUI should not load them.
     reads_from_disk: bool = False  # ComfyUI has dynamic VRAM, so it can run even such models, but slowly.
     advice: str = ""  # A sentence on what would fit, if nothing does.
-    numerics: str = ""  # It is that of their Subject, unless the coordinator is too old for that.
 
 
 class Subject(NamedTuple):

@@ -78,12 +78,10 @@ def make_subject(state: State, plan: Plan, is_all_together: bool = False) -> Sub
 
 
 def choose_numerics(state: State, plan: Plan, engine: Engine) -> str:
-    """Returns the numerics that all GPUs together get. The estimates tell whether the coordinator knows them."""
+    """Returns the numerics that all GPUs together get."""
     if engine is not Engine.VIDEO:
         return ANY_NUMERICS if engine is Engine.MIXED else ""
-    subject = make_subject(state, plan)
-    reading = state.routing.readings.get(subject)
-    return reading.estimates.numerics if reading and reading.estimates.by_place else subject.numerics
+    return make_subject(state, plan).numerics
 
 
 def find_estimates(state: State, subject: Subject) -> Estimates:

@@ -181,7 +181,6 @@ class FreeRequest:
                     device=device["name"],
                     memory_bytes=int(device.get("memory") or 0),
                     free_bytes=int(device.get("free") or 0),
-                    is_excludable=bool(answer.get("excludes_devices")),
                 )
                 own.append(gpu)
         return own
@@ -236,15 +235,13 @@ def free_agents_models(
             _unload_evicted(chosen)
         if not occupied or attempt == MAX_FREE_REQUESTS or is_over.wait(RETRY_SECONDS if attempt else 0):
             return _list_devices(occupied)
-        # An older coordinator can only free all GPUs.
-        body = _make_free_body(chosen) if occupied[0].is_excludable else {"unload_models": True}
-        endpoint_state.cluster.client().send("POST", "/v1/free", body, FREE_SECONDS)
+        endpoint_state.cluster.client().send("POST", "/v1/free", _make_free_body(chosen), FREE_SECONDS)
         attempt += 1
 
 
 def _unload_evicted(chosen: Sequence[GPU]) -> None:
     """Unloads the evicted models of some GPUs. Their weights are in RAM, or in GPU memory that is listed as free."""
-    if not chosen or not chosen[0].is_excludable:
+    if not chosen:
         return
     try:
         endpoint_state.cluster.client().send("POST", "/v1/free", _make_free_body(chosen), FREE_SECONDS)

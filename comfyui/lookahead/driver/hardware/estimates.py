@@ -11,7 +11,7 @@ from typing import Any
 
 import comfy.model_management
 
-from ....cluster import FILE_EXTENSIONS, lacks_route
+from ....cluster import FILE_EXTENSIONS
 from ....endpoint import state as endpoint_state
 from ....errors import ClusterError
 from ....prompts import moves, sizes
@@ -19,7 +19,7 @@ from ....prompts.graph import Node
 from ....prompts.plan import Plan
 from ...core import actions
 from ...core.gpus import GPU, Household
-from ...core.timing.estimates import TOGETHER, TOKEN_NUMERICS, Estimate, Estimates
+from ...core.timing.estimates import TOGETHER, Estimate, Estimates
 from ...core.timing.forecast import HERE
 from . import gpus, memory
 from .comfyui_gpus import Traits
@@ -35,7 +35,7 @@ Fields = dict[str, Any]
 
 
 def read(action: actions.ReadEstimates, usage: gpus.Usage) -> Estimates:
-    """Returns the estimates of a prompt, or raises ClusterError. They are empty with an older coordinator."""
+    """Returns the estimates of a prompt, or raises ClusterError."""
     plan = action.item.plan
     samplers = [node for node, loaders in plan.loaders.items() if not loaders.isdisjoint(plan.moves)]
     if not samplers or plan.agent_obstacle:  # The coordinator can forecast only the loaders that it knows.
@@ -57,14 +57,7 @@ def read(action: actions.ReadEstimates, usage: gpus.Usage) -> Estimates:
         "excludes": household.shared_excludes,
         "numerics": action.subject.numerics,
     }
-    try:
-        answer = client.send("POST", "/v1/prompt-forecast", request, TIMEOUT_SECONDS)
-    except ClusterError as e:
-        if lacks_route(e):
-            return Estimates()
-        if e.code == "bad_request" and action.subject.numerics == TOKEN_NUMERICS:  # 0.2.0-beta.5 lacks it.
-            return read(dataclasses.replace(action, subject=action.subject._replace(numerics="")), usage)
-        raise
+    answer = client.send("POST", "/v1/prompt-forecast", request, TIMEOUT_SECONDS)
     by_place = {gpu.name: answer["gpus"].get(_name_device(gpu)) for gpu in household.usable}
     by_place.update({HERE: answer.get("here"), TOGETHER: answer.get("together")})
     return Estimates(
@@ -72,7 +65,6 @@ def read(action: actions.ReadEstimates, usage: gpus.Usage) -> Estimates:
         exceeds_ram=answer["exceeds_ram"],
         reads_from_disk=memory.has_dynamic_vram(),
         advice=answer.get("advice", ""),
-        numerics=action.subject.numerics,
     )
 
 

@@ -21,7 +21,6 @@ STABLE_FIELDS = ("uuid", "kind", "model", "class", "driver", "integrated")  # A 
 INTEGRATED = "it is an integrated GPU"
 NO_GPU = "it has no GPU"
 MAY_BE_OWN = "it may be ComfyUI's own GPU, because PyTorch reports no UUID that tells them apart. Update PyTorch"
-OLD_COORDINATOR = "the coordinator is too old to use single GPUs of a PC. Update distorch"
 # These are the reasons for which the agent computes on a GPU of this PC.
 NOT_NVIDIA = "ComfyUI's own code runs on another GPU only if both GPUs are NVIDIA's and report a UUID"
 # These are the same for another PC, by its field direct_jobs.
@@ -32,7 +31,6 @@ GUEST_OBSTACLES = {
     ),
     "no_comfyui": "that PC does not share its GPU from a ComfyUI. With the same ComfyUI as here, it would be faster",
 }
-OLD_AGENT = "distorch is too old for ComfyUI's own code there or on the coordinator. An update makes it faster"
 NO_NODE_OUTPUTS = "this ComfyUI is too new or too old for node outputs"
 BUSY_GPU = "gpu_busy"  # The code in other_use for a program that the agent does not know.
 OTHER_PROGRAMS = {"comfyui": "another ComfyUI"}  # By the code in other_use.
@@ -97,7 +95,7 @@ def list_gpus(answer: Answer, choices: Mapping[str, bool], usage: Usage) -> tupl
             continue
         if len(accelerators) == 1:
             listed = [dataclasses.replace(_describe_gpu(answer, node, accelerators[0], choices), name=node["name"])]
-        elif accelerators and answer.get("excludes_devices"):
+        elif accelerators:
             listed = [_describe_gpu(answer, node, device, choices) for device in accelerators]
         else:
             listed = [_describe_pc(answer, node, choices, has_gpu)]
@@ -124,9 +122,7 @@ def list_own_names(answer: Answer, others: Sequence[GPU]) -> frozenset[str]:
 
 
 def list_accelerators(node: Node) -> list[Device]:
-    """An older coordinator lists a lost device without its kind."""
-    devices = node.get("devices") or []
-    return [device for device in devices if (device.get("kind") or device["name"].partition(":")[0]) != "cpu"]
+    return [device for device in node.get("devices") or [] if device["kind"] != "cpu"]
 
 
 def identify_pc(node: Node) -> Identity:
@@ -185,8 +181,7 @@ def _list_local(answer: Answer, choices: Mapping[str, bool], usage: Usage) -> li
             device = {**device, "other_use": ""}
         gpu = _describe_gpu(answer, each.node, device, choices)
         gpu = dataclasses.replace(gpu, uuid="" if obstacle else each.traits.uuid, direct_obstacle=obstacle)
-        is_excludable = bool(answer.get("excludes_devices"))
-        gpu = dataclasses.replace(gpu, is_local=True, is_excludable=is_excludable)
+        gpu = dataclasses.replace(gpu, is_local=True)
         uuid = each.traits.uuid
         original = next((other for other in local[:index] if uuid and other.traits.uuid == uuid), None)
         if index in claims:  # The agent takes ComfyUI's work for that of another program.
@@ -198,8 +193,6 @@ def _list_local(answer: Answer, choices: Mapping[str, bool], usage: Usage) -> li
             gpu = dataclasses.replace(gpu, absence=MAY_BE_OWN, is_claimed=False)
         elif original is not None:
             gpu = dataclasses.replace(gpu, absence=f"it is the same GPU as {original.name}", is_duplicate=True)
-        elif not is_excludable and _list_neighbours(each.node, each.device):
-            gpu = dataclasses.replace(gpu, absence=OLD_COORDINATOR)
         gpus.append(gpu)
     return gpus
 
@@ -227,7 +220,7 @@ def _find_guest_obstacle(node: Node, name: str, device_obstacle: str) -> str:
     if device_obstacle and not (is_cuda and node.get("direct_jobs") == "accepted"):
         return device_obstacle
     if node.get("direct_jobs") != "accepted":
-        return GUEST_OBSTACLES.get(node.get("direct_jobs", ""), OLD_AGENT)
+        return GUEST_OBSTACLES.get(node.get("direct_jobs", ""), CONDITIONS["other_protocol"])
     return "" if boundary.is_on(boundary.Feature.NODE_OUTPUTS) else NO_NODE_OUTPUTS
 
 
@@ -262,11 +255,10 @@ def _describe_gpu(answer: Answer, node: Node, device: Device, choices: Mapping[s
 
 
 def _describe_pc(answer: Answer, node: Node, choices: Mapping[str, bool], cluster_has_gpu: bool) -> GPU:
-    """Describes a PC without a GPU, or one whose GPUs an older coordinator cannot tell apart."""
-    accelerators = list_accelerators(node)
-    device = max(accelerators or node["devices"], key=lambda each: (not each.get("lost"), each.get("memory") or 0))
+    """Describes a PC without a GPU."""
+    device = max(node["devices"], key=lambda each: (not each.get("lost"), each.get("memory") or 0))
     is_on = choices.get(node["name"], True)
-    absence = _find_obstacle(node, device) or (NO_GPU if cluster_has_gpu and not accelerators else "")
+    absence = _find_obstacle(node, device) or (NO_GPU if cluster_has_gpu else "")
     return GPU(
         name=node["name"],
         identity=identify_pc(node),
@@ -274,11 +266,9 @@ def _describe_pc(answer: Answer, node: Node, choices: Mapping[str, bool], cluste
         absence=absence if is_on else SWITCHED_OFF,
         key=node["name"],
         device=device["name"],
-        model=", ".join(filter(None, (each.get("model") for each in accelerators or [device]))),
+        model=device.get("model", ""),
         is_on=is_on,
         memory_bytes=int(device.get("memory") or 0),
-        free_bytes=max((int(each.get("free") or 0) for each in accelerators), default=0),
-        is_full=any(each.get("full") for each in accelerators),
         lost_cause=_find_lost_cause(device),
     )
 

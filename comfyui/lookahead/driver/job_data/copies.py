@@ -69,7 +69,7 @@ def start_copies(prompt: graph.Prompt, node: str) -> None:
     for loader in ordered:
         try:
             for folder, reference in _list_references(loader):
-                ids.append((endpoint_state.cluster.check(reference, folder) or {}).get("id", ""))
+                ids.append(endpoint_state.cluster.check(reference, folder)["id"])
         except ClusterError as e:
             if e.code not in SKIPPED_CODES:
                 raise
@@ -104,7 +104,7 @@ def read_progress(client: Client, node: str) -> Copy | None:
     try:
         progress = client.get(_build_route(node), TIMEOUT_SECONDS)
     except ClusterError as e:
-        if e.code == "not_found":  # the PC has left, or the coordinator is too old
+        if e.code == "not_found":  # the PC has left
             return None
         raise
     if not progress["total_bytes"]:

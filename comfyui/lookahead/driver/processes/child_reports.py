@@ -43,10 +43,7 @@ class ChildReports:
         self._wake.set()
 
     def list_unconfirmed(self) -> frozenset[str]:
-        """Returns the UUIDs of the GPUs that the agent may have marked because it did not know about a job.
-
-        An older agent or coordinator accepts no report.
-        """
+        """Returns the UUIDs of the GPUs that the agent may have marked because it did not know about a job."""
         now = self._clock()
         return frozenset(uuid for uuid, last in self._unconfirmed.items() if now - last < MARK_SECONDS)
 

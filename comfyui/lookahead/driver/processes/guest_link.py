@@ -168,7 +168,6 @@ def _make_hello() -> messages.Hello:
         "type": "hello",
         "flags": sorted(loader_host.read_flags().intersection(guest.PRECISION_FLAGS)),
         "fast": sorted(str(getattr(feature, "value", feature)) for feature in fast),
-        "accepts_early_heartbeats": True,
     }
 
 

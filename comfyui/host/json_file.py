@@ -1,0 +1,60 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Reads and writes the versioned JSON files in ComfyUI's user directory."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import logging
+import os
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar
+
+import folder_paths
+
+from . import migration, private_file
+
+log = logging.getLogger("distorch")
+
+T = TypeVar("T")
+# json.loads raises these for a damaged file, and a parser for content of another form.
+READ_ERRORS = (ArithmeticError, AttributeError, LookupError, OSError, RecursionError, TypeError, ValueError)
+
+
+@dataclasses.dataclass(frozen=True)
+class JsonFile:
+    """A JSON object with the field version. Its methods log a failure, and raise nothing."""
+
+    name: str  # An absolute path replaces the user directory.
+    subject: str  # Names the content in warnings, such as "the GPUs' times".
+    max_bytes: int = 4 << 20  # A larger file counts as damaged.
+
+    @property
+    def path(self) -> str:
+        """ComfyUI's user directory can change after the start."""
+        return os.path.join(folder_paths.get_user_directory(), self.name)
+
+    def read(self, parse: Callable[[dict[str, Any]], T]) -> T | None:
+        """Returns parse's result for the migrated content. It is None for a missing, damaged or later file."""
+        try:
+            with open(self.path, "rb") as file:
+                content = json.loads(file.read(self.max_bytes))
+            return parse(migration.migrate(os.path.basename(self.name), content))
+        except FileNotFoundError:
+            pass
+        except READ_ERRORS as error:
+            text = "distorch: cannot read %s from %s (%r). Restore that file, or distorch replaces it"
+            log.warning(text, self.subject, self.path, error)
+        return None
+
+    def write(self, fields: Mapping[str, Any]) -> bool:
+        """Replaces the file atomically. Returns False if it keeps its old content."""
+        try:
+            private_file.write(self.path, json.dumps({"version": migration.VERSION, **fields}))
+        except OSError as error:
+            text = "distorch: cannot write %s (%s), so %s last only until ComfyUI ends. Check its folder and the disk"
+            log.warning(text, self.path, error, self.subject)
+            return False
+        return True
