@@ -157,6 +157,7 @@ class Server:
             "state": spec.get("state", "ready"),
             "message": spec.get("message", ""),
             "spec": {"dtype": self.model["dtype"], **{k: v for k, v in spec.items() if k not in ("state", "message")}},
+            "loading_detail": spec.get("message", ""),
             "plan": [],
             "forecast": {"step_s": 0.25},
             "numerics": "equals one device (native/1/bf16)",
@@ -318,8 +319,9 @@ class Handler(BaseHTTPRequestHandler):
             if not is_alike or spec["workload"] != there.get("workload"):
                 s.deployments[name] = spec
                 s.placed.append(name)
-            if "with" in spec:  # the second model of a pair has a deployment of its own
-                s.deployments[name + ".low"] = {**{k: v for k, v in spec.items() if k != "with"}, "model": spec["with"]}
+                if "with" in spec:  # the second model of a pair has a deployment of its own
+                    rest = {k: v for k, v in spec.items() if k != "with"}
+                    s.deployments[name + ".low"] = {**rest, "model": spec["with"]}
         return self.reply(200, s.deployment(name))
 
     def replicas(self, body):

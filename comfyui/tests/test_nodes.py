@@ -99,7 +99,7 @@ class Connections(case.Connected):
     def test_token_revoked_after_loading(self):
         model = self.load()
         self.sample(model)
-        self.connect(self.server.line(token="old"))
+        self.enterContext(unittest.mock.patch.object(server, "TOKEN", "another"))
         with self.refused("step 1", "does not accept the connection line", "unknown to this cluster"):
             self.sample(model)
         with self.assertRaisesRegex(cluster.ClusterError, "unknown, revoked or expired.*distorch token create"):
@@ -230,11 +230,10 @@ class Loader(case.Connected):
                 "virtual_vram": 13 << 29,
             },
         )
-        puts = lambda: sum(r == ("PUT", "/v1/deployments/studio-tiny") for r in self.server.requests)  # noqa: E731
-        self.assertEqual(puts(), 1)
+        self.assertEqual(self.server.placed, ["studio-tiny"])
         self.sample(patcher, side=6, steps=1)
         self.sample(self.load("tiny", "f32", 6.5), side=6, steps=1)
-        self.assertEqual(puts(), 1, "a smaller picture was placed anew")
+        self.assertEqual(self.server.placed, ["studio-tiny"], "a smaller image was placed again")
         self.sample(patcher, positive=server.condition(100), side=12, steps=1)
         self.assertEqual(
             self.server.deployments["studio-tiny"]["workload"],
@@ -242,13 +241,6 @@ class Loader(case.Connected):
         )
         self.sample(self.load("m1", "bf16"), side=6, steps=1)
         self.assertEqual(self.server.deployments["studio-tiny"]["dtype"], "bf16")
-
-    def test_the_usual_dtype_is_no_change(self):
-        self.sample(self.load("tiny"), side=8, steps=1)
-        self.sample(self.load("tiny"), side=6, steps=1)
-        self.sample(self.load("tiny", "bf16"), side=6, steps=1)
-        self.assertEqual(self.server.deployments["studio-tiny"]["workload"]["width"], 64)
-        self.assertEqual(self.server.requests.count(("PUT", "/v1/deployments/studio-tiny")), 1)
 
     def test_deploys_at_once(self):
         (workload,) = nodes.Workload().make(512, 768, 1, 256, 1)
@@ -268,8 +260,7 @@ class Loader(case.Connected):
             for folder in ("krea", "wan"):
                 self.server.model = {**self.server.model, "id": folder, "name": f"{folder}/tiny.safetensors"}
                 self.sample(self.load(folder), steps=1)
-        placed = [name for method, name in self.server.requests if method == "PUT" and "deployments" in name]
-        self.assertEqual(placed, ["/v1/deployments/studio-tiny", "/v1/deployments/studio-wan-tiny"])
+        self.assertEqual(self.server.placed, ["studio-tiny", "studio-wan-tiny"])
 
     def test_two_loaders_of_one_model(self):
         wide, narrow = self.load("tiny", "f32"), self.load("tiny", "bf16")

@@ -17,7 +17,7 @@ class Pairs(case.Connected):
         self.server.others = {"1234low": self.low, "wan_low_noise.safetensors": self.low}
 
     def puts(self):
-        return [path for method, path in self.server.requests if method == "PUT" and "deployments" in path]
+        return ["/v1/deployments/" + name for name in self.server.placed]
 
     def forwards(self):
         return [path.split("/")[3] for _, path in self.server.requests if path.endswith("/forward")]
@@ -26,6 +26,7 @@ class Pairs(case.Connected):
         for first, second in ((True, False), (False, True)):  # whichever samples first
             with self.subTest(high_first=first):
                 self.server.requests.clear()
+                self.server.placed.clear()
                 for name in [n for n in self.server.deployments if n != "there"]:
                     del self.server.deployments[name]
                 high, low = self.load("wan_high_noise.safetensors"), self.load("wan_low_noise.safetensors")

@@ -62,7 +62,7 @@ class AtTheNode(case.Connected):
 
 
 class BeforeSampling(case.Connected):
-    """Refused before the first forward. This cluster's coordinator is too old for recorded graphs."""
+    """Refused before the first forward. This cluster has no file from which to record a graph."""
 
     def refuses(self, name, change, **conditions):
         patcher = self.load().clone()
@@ -94,7 +94,7 @@ class BeforeSampling(case.Connected):
             "patched without add_patches", lambda m: m.patches.update(w=[(1, ("diff", (torch.zeros(1),)), 1, None, None)])
         )
 
-    def test_changes_need_a_newer_coordinator(self):
+    def test_changes_need_a_recorded_graph(self):
         for name, change in (
             ("model patch attn1_patch .ToMe, HyperTile", lambda m: m.set_model_attn1_patch(id)),
             ("model patch double_block", lambda m: m.set_model_patch(id, "double_block")),
@@ -109,7 +109,7 @@ class BeforeSampling(case.Connected):
             ("injection Outside", lambda m: m.set_injections("Outside", [Change(lambda m: None)])),
             ("attention override", lambda m: m.set_model_optimized_attention(id)),
         ):
-            self.refuses(f"{name}.*coordinator is too old.*use a local MODEL", change)
+            self.refuses(f"{name}.*no node has this file.*use a local MODEL", change)
 
     def test_empty_options_mean_nothing(self):
         patcher = self.load().clone()

@@ -43,7 +43,7 @@ class Reports(Reporting):
         sent = [call.args[2]["children"] for call in self.send.call_args_list]
         self.assertEqual(sent, [[{"gpu_uuid": "a", "working": is_working}] for is_working in (True, False)])
 
-    def test_an_older_agents_mark_is_ignored_until_it_expires(self):
+    def test_an_uninformed_agents_mark_is_ignored_until_it_expires(self):
         self.send.side_effect = ClusterError("den is too old", "old_agent")
         self.children = {"a": True, "b": False}
         self.reports.report()

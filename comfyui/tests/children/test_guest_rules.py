@@ -595,7 +595,7 @@ class Code(unittest.TestCase):
         advice = "raise PROTOCOL_VERSION unless released packs of this version can follow, and record the new form"
         self.assertEqual((guest.PROTOCOL_VERSION, form), (6, "091d06e91342"), advice)
 
-    def test_a_guest_of_the_last_release_gets_only_listed_classes(self):
+    def test_a_guest_that_follows_no_rule_gets_only_listed_classes(self):
         fields = {"comfyui": "a", "version": "0.33", "distorch": "b", "device": "cuda", "classes": {"KSampler": ""}}
         own = {**fields, "classes": {"KSampler": "", "Later": ""}, "follows_rule": True}
         other = guest_link._parse_sources(fields)

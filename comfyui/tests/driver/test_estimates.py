@@ -150,12 +150,3 @@ class Reading(unittest.TestCase):
             with self.assertRaises(ClusterError) as caught:
                 self.read(**changes)
             self.assertEqual(caught.exception.code, code)
-
-    def test_an_older_coordinator(self):
-        send = self.client.send
-
-        def send_to_unknown_route(method, path, *arguments):
-            return send(method, path.replace("prompt-forecast", "unknown"), *arguments)
-
-        with mock.patch.object(self.client, "send", send_to_unknown_route):
-            self.assertEqual(self.read(), Estimates())

@@ -70,7 +70,7 @@ def make_node(name, *devices, **changes):
 
 
 def make_answer(*nodes, **changes):
-    return {**CAPTURED, "nodes": list(nodes), "excludes_devices": True, **changes}
+    return {**CAPTURED, "nodes": list(nodes), **changes}
 
 
 def make_traits(number, model=RTX_3090):
@@ -325,13 +325,6 @@ class Listing(Case):
         ):
             self.assertEqual(Household(listed).find("den/cuda:1").excludes, ("attic", "den/cuda:0", "den/cuda:2"))
 
-    def test_the_last_releases_coordinator_gets_no_device_name(self):
-        answer = {**CAPTURED, "nodes": [*CAPTURED["nodes"], make_node("attic", make_device(0), make_device(1))]}
-        household = Household(gpus.list_gpus(answer, {f"den/GPU-{make_uuid(2)}": False}, gpus.Usage(FIRST)))
-        absences = {gpu.name: gpu.absence for gpu in household.gpus}
-        self.assertEqual(absences, {"attic": "", "den/cuda:1": gpus.OLD_COORDINATOR})
-        self.assertEqual((household.find("attic").excludes, household.shared_excludes), (("den",), ()))
-
 
 class StoredChecks(Case):
     def open_store(self, *numbers):
@@ -353,8 +346,6 @@ class StoredChecks(Case):
         listed = self.list_gpus(make_node("attic", *devices))
         self.assertEqual(list(map(self.open_store(1).is_excluded, listed)), [False, True, False])
         self.assertEqual(list(map(self.open_store(1, 2).is_excluded, listed)), [False, True, True])
-        (whole_pc,) = self.list_gpus(make_node("attic", *devices), excludes_devices=False)
-        self.assertTrue(self.open_store(1).is_excluded(whole_pc))
 
     def test_an_update_ends_a_failure(self):
         for numbers in ((1,), (1, 2)):
@@ -572,12 +563,6 @@ class Claims(Case):
         self.client.get = mock.Mock()
         self.begin(make_prompt("VAELoaderMultiGPU", device="cuda:0"))
         self.assertEqual((self.client.get.called, self.client.send.called), (False, False))
-
-    def test_the_last_releases_coordinator_frees_all_gpus(self):
-        self.occupy(excludes_devices=False)
-        self.client.send.side_effect = lambda *_: self.occupy(False, excludes_devices=False)
-        self.begin(self.prompt)
-        self.client.send.assert_called_once_with("POST", "/v1/free", {"unload_models": True}, claims.FREE_SECONDS)
 
     def test_a_model_that_stays_or_an_error_does_not_stop_the_prompt(self):
         for error, text in ((None, "is still there"), (ClusterError("no answer"), "no answer")):

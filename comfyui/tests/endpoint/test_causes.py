@@ -100,8 +100,3 @@ class Coordinators(unittest.TestCase):
         return client._error(
             status, json.dumps({"error": {"code": code, "message": message, "details": details}}).encode(), ""
         )
-
-    def test_unknown_route(self):
-        self.assertTrue(cluster.lacks_route(self.error(404, "not_found", "other words", unknown_route=True)))
-        self.assertFalse(cluster.lacks_route(self.error(404, "not_found", "there is no route GET /v1/files")))
-        self.assertFalse(cluster.lacks_route(self.error(404, "not_found", "no deployment d here")))

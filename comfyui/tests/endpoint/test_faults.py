@@ -81,16 +81,6 @@ class Retries(Connected):
         self.assertEqual(len(attempts), 2)
 
 
-class OlderCoordinator(Connected):
-    def test_lost_devices_are_its_agents_errors(self):
-        own = self.cluster.client()
-        listed = {"nodes": [{"name": "attic", "devices": [{"name": "cpu"}, {"name": "cuda:0", "lost": "it hangs"}]}]}
-        get = own.get
-        with mock.patch.object(own, "get", lambda path, timeout: listed if path == "/v1/nodes" else get(path, timeout)):
-            (entry,) = agent_errors.list_agent_errors(own, 60)
-        self.assertEqual((entry["node"], entry["text"]), ("attic", "device cuda:0 is lost: it hangs"))
-
-
 class Copies(unittest.TestCase):
     def test_progress(self):
         for answer, want in (

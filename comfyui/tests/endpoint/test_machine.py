@@ -32,20 +32,19 @@ class Report(unittest.TestCase):
         self.assertEqual(self.report(ATTIC, DEN), [(), ("den",)])
         self.assertEqual(self.report(DEN), [(), ("den",)])
 
-    def test_the_own_gpu_is_reported_to_a_coordinator_that_takes_it(self) -> None:
-        self.machine.gpus = ("den/cuda:0",)
+    def test_the_own_gpu_is_reported_once_it_is_known(self) -> None:
         self.report(DEN)
-        self.client.get.return_value["excludes_devices"] = True
+        self.machine.gpus = ("den/cuda:0",)
         self.now += machine.REFRESH_SECONDS
         self.machine.report(self.client)
         bodies = [call.args[2] for call in self.client.send.call_args_list]
         self.assertEqual(bodies, [{"nodes": ("den",)}, {"nodes": ("den",), "devices": ("den/cuda:0",)}])
 
-    def test_an_older_coordinator_does_not_stop_a_run(self) -> None:
-        self.client.send.side_effect = ClusterError("no route", "not_found", {"unknown_route": True})
+    def test_a_failed_report_does_not_stop_a_run(self) -> None:
+        self.client.send.side_effect = ClusterError("no leader", "unavailable")
         self.report(DEN)
         self.assertEqual(self.machine.nodes, ("den",))
-        self.assertEqual(len(self.report(DEN)), 2)  # it may have been upgraded
+        self.assertEqual(len(self.report(DEN)), 2)
 
     def test_a_restarting_agent_stays_reported(self) -> None:
         self.assertEqual(self.report(ATTIC, DEN), [("den",)])

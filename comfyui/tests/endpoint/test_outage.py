@@ -291,4 +291,4 @@ class Waiting(case.Connected):
         listed = {"nodes": [{}], "absent": [absent("old", 4000), absent("new"), absent("starting", 4000, True)]}
         self.assertEqual(outage.name_awaited_pcs(listed, 1800), ["new", "starting"])
         self.assertEqual(outage.name_awaited_pcs({**listed, "nodes": []}, 0), ["old", "new", "starting"])
-        self.assertEqual(outage.name_awaited_pcs({"nodes": []}, 1800), [])  # an older coordinator
+        self.assertEqual(outage.name_awaited_pcs({"nodes": []}, 1800), [])

@@ -214,7 +214,7 @@ class Sampling(case.Connected):
         first, second = (int(re.fullmatch(r"ready=1&expected=(\d+)&any_class=false&loras=", q)[1]) for q in queries[1:])
         self.assertEqual(second, first + 3)  # earlier single images count too
 
-    def test_an_older_coordinator_computes_the_batch(self) -> None:
+    def test_the_batch_is_computed_without_a_list_of_replicas(self) -> None:
         self.server.replicas = None
         self.assertEqual(self.bindings(batch=2), [[""] * 3] * 2)
         self.assertEqual(replicas.count_ready(self.model.remote.target), 1)
@@ -224,9 +224,6 @@ class Sampling(case.Connected):
         pcs = {"nodes": [{"name": "den", "devices": devices}, {"name": "attic", "devices": devices[2:]}]}
         with mock.patch.object(self.cluster.client(), "get", return_value=pcs):
             self.assertEqual(nodes.replica_spec("stable", "attic/cuda:1"), {"excludes": ["den"]})
-            with self.assertRaisesRegex(nodes.ClusterError, "too old to choose the GPU den/cuda:1"):
-                nodes.replica_spec("stable", "den/cuda:1")
-            pcs["excludes_devices"] = True
             self.assertEqual(nodes.replica_spec("stable", "den/cuda:1"), {"excludes": ["attic", "den/cuda:0"]})
             for name in ("den/", "den/cpu", "den/cuda:2"):
                 with self.assertRaisesRegex(nodes.ClusterError, r"den has no GPU .* \(den/cuda:0, den/cuda:1\)"):

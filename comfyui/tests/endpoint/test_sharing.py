@@ -126,7 +126,7 @@ class Shared(case.Connected):
             ("2b", ["GPU-1A", "GPU-2B"], ["cuda:1"]),
             ("3c", ["GPU-1A", "GPU-2B"], []),
             ("00", ["00", "00"], ["cuda:0"]),  # a driver that gives all GPUs one UUID
-            ("2b", [None, None], ["cuda:0"]),  # an older coordinator
+            ("2b", [None, None], ["cuda:0"]),
             ("2b", ["cuda:0", "cuda:1"], ["cuda:0"]),  # an agent's PyTorch without UUIDs
             (None, ["GPU-1A", "GPU-2B"], ["cuda:0"]),
         ):

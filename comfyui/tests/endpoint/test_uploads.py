@@ -211,14 +211,6 @@ class OnCluster(unittest.TestCase):
         self.assertRaisesRegex(uploads.Changed, "proj.weight", uploads.send, self.client, [file])
         self.assertNotIn(digest, self.list_stored())
 
-    def test_an_old_coordinator_takes_only_floating_point_blobs(self):
-        (file,) = make_files(1, 1, seed=6)
-        with mock.patch.object(uploads._Upload, "_reserve", lambda _: self.client.get("/v1/unknown")):
-            uploads.send(self.client, [file])
-            with self.assertRaisesRegex(ClusterError, "too old for codes, which is torch.float8"):
-                uploads.send(self.client, [uploads.WeightFile({"codes": CODES})])
-        self.assertIn(file.digest, self.list_stored("coordinator/blobs"))
-
     def test_download_of_large_and_quantised_tensors(self):
         header = self.client.get("/v1/files/header?folder=diffusion_models&name=held.safetensors")
         entries = {e["name"]: e for e in header["tensors"]}

@@ -75,7 +75,7 @@ class Case(unittest.TestCase):
     def list_nodes(self, path, timeout):
         self.requests.append((path, None))
         devices = [{"name": "cuda:0", "memory": GPU_BYTES, "free": GPU_BYTES - self.agent_bytes}, {"name": "cpu"}]
-        return {"nodes": [{"name": name, "devices": devices} for name in ("attic", "den")], "excludes_devices": True}
+        return {"nodes": [{"name": name, "devices": devices} for name in ("attic", "den")]}
 
     def send(self, method, path, body, timeout):
         self.requests.append((path, body))

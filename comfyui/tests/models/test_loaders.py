@@ -233,12 +233,6 @@ class Loading(unittest.TestCase):
         declared = {name: shape for _, name, _, shape in json.loads(backend.graphs[0].text)["weights"]}
         self.assertEqual(declared, {"kernel": [2304], "narrow": [1280], "whole": [4, 320]})
 
-    def test_older_coordinator(self):
-        cluster = FakeCluster({})
-        cluster.get = mock.Mock(side_effect=ClusterError("no route", "not_found", {"unknown_route": True}))
-        with self.assertRaisesRegex(ClusterError, "update distorch"):
-            read(cluster)
-
 
 class Nodes(unittest.TestCase):
     def setUp(self):

@@ -119,29 +119,6 @@ class RecordedOnCluster(unittest.TestCase):
                     self.assertTrue(torch.equal(got, step(self.local, x)), f"step {seed}")
         self.assertEqual(len({c.args[3].get("bundle") for c in post.call_args_list} - {None}), 2)
 
-    def test_a_run_with_bundles_fails_over_to_an_older_coordinator(self):
-        backend, run, gates = self.deployment(), remote.Run(), [noise(1, 16, 16, seed=100 + i) for i in range(40)]
-        self.addCleanup(remote.end, self.cluster, run)
-        post, refused = deployment.RecordedForward._post, []
-
-        def step(model, x):
-            return sum(gates, model(x, self.context))
-
-        def post_to_older(forward, path, body, metadata):
-            if "bundle" in metadata:
-                refused.append(path)
-                metadata = {**metadata, "unknown": "key"}
-            return post(forward, path, body, metadata)
-
-        older = {"_post": post_to_older, "_read_limit": lambda *_: 0 if refused else 4096}
-        with backend.running(run), unittest.mock.patch.multiple(deployment.RecordedForward, **older):
-            for seed in range(3):
-                x = noise(1, 4, 8, 8, seed=seed)
-                got = recording.call(backend, step, self.model, x)
-                with torch.inference_mode():
-                    self.assertTrue(torch.equal(got, step(self.local, x)), f"step {seed}")
-        self.assertTrue(refused)
-
     def test_a_run_requests_its_deployment_with_its_demand(self):
         backend, run, client = self.deployment(), remote.Run(), self.cluster.client()
         self.addCleanup(remote.end, self.cluster, run)

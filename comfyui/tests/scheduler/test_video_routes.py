@@ -34,7 +34,6 @@ class VideoRoutes(test_routes.Routes):
     SETTINGS = Settings(uses_other_gpus=True, route="automatic", divides_videos=True)
     doubt = None  # The result of the driver's check.
     shares = ""  # The cluster reports them for each sampling.
-    knows_tokens = True  # The coordinator is new enough.
 
     def prompt(self, seed, **changes):
         latent = node("VAEEncode", width=832, height=480, length=81)
@@ -46,9 +45,6 @@ class VideoRoutes(test_routes.Routes):
         if isinstance(event, (events.Tick, events.RouteAsked)) and self.settings is not None:
             shape = self.find_item(Entry(0, "", self.prompt(0), {}, ["save"])).plan.shape
             event = dataclasses.replace(event, group_doubts={shape: self.doubt})
-        elif isinstance(event, events.EstimatesRead) and self.knows_tokens:
-            estimates = dataclasses.replace(event.estimates, numerics=event.subject.numerics)
-            event = dataclasses.replace(event, estimates=estimates)
         elif isinstance(event, events.SamplingEnded) and event.place == TOGETHER:
             event = dataclasses.replace(event, shares=self.shares)
         return super().post(event)
@@ -80,12 +76,6 @@ class VideoRoutes(test_routes.Routes):
         self.tick()
         self.assertFalse(self.read_tab()["route"]["asks_about_videos"])
         self.assertEqual({read.subject.numerics for read in self.list_actions(actions.ReadEstimates)}, {""})
-
-    def test_an_older_coordinator_gets_no_unknown_numerics(self):
-        self.knows_tokens = False
-        self.expect_times(140, 400, 70)
-        self.run_image()
-        self.assertEqual(self.place_next().numerics, "")
 
     def test_only_the_diffusion_model_moves_and_gets_no_idle_replica(self):
         self.expect_times(140, 400, 70)

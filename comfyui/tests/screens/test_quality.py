@@ -121,6 +121,6 @@ class Rendering(case.Connected):
 
     def test_refusals(self):
         image = torch.zeros(1, 4, 4, 3)
-        for text, method in (("with the method has NaN", image / 0), ("in size", image[:, :2]), ("too old", image)):
+        for text, method in (("with the method has NaN", image / 0), ("in size", image[:, :2])):
             with self.subTest(text), self.refused(text):
                 self.compare(image, method)

@@ -32,7 +32,8 @@ class Sidebar(case.Connected):
             return sidebar.describe(self.cluster)
 
     def test_problems(self):
-        self.assertEqual(sidebar.describe(self.cluster)["state"], "old_coordinator")
+        self.server.about = {}
+        self.assertIn("update distorch on every PC", sidebar.describe(self.cluster)["problem"]["fix"])
         self.connect(self.server.line(token="revoked"))
         content = sidebar.describe(self.cluster)
         self.assertEqual(content["state"], "error")
@@ -127,7 +128,7 @@ class Sidebar(case.Connected):
             [call.args[2] for call in send.call_args_list], ["/v1/plan?verdict=true&deployment=there&steps=3"]
         )
         self.assertEqual(
-            shown["title"], "Expected for this model, at 20 steps", "an older coordinator counts its own steps"
+            shown["title"], "Expected for this model, at 20 steps", "the title has the coordinator's steps"
         )
         self.assertEqual((shown["text"], [row["time"] for row in shown["rows"]]), ("A queue gains.", [9, 5, 10]))
         self.assertEqual(shown["options"], [{"text": "It changes the output.", "detail": "Pass --x. Look."}])
@@ -151,7 +152,7 @@ class Sidebar(case.Connected):
         self.assertEqual([call.args[2] for call in request.call_args_list], [{"numerics": "one"}])
 
     def test_move_loaders_uses_only_a_verdict_about_this_machine(self):
-        self.assertEqual(page.compare("tiny"), {"keep_in_comfyui": []})  # an older coordinator
+        self.assertEqual(page.compare("tiny"), {"keep_in_comfyui": []})  # the plan has no verdict
         for node, parts in (("a", ["vae"]), ("b", [])):
             self.answer_plans(node)
             self.assertEqual(page.compare("tiny"), {"keep_in_comfyui": parts})
@@ -169,5 +170,5 @@ class Sidebar(case.Connected):
             self.assertEqual(page.compare("pony.sft"), {"keep_in_comfyui": ["text_encoder"]})
             found["file_copy"] = {"text": "b can help after a copy"}
             self.assertEqual(page.compare("pony.sft")["file_copy"], "b can help after a copy")
-            answers.popitem()  # an older coordinator
+            answers.popitem()
             self.assertEqual(page.compare("pony.sft"), {"keep_in_comfyui": []})

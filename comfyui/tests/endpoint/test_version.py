@@ -1,0 +1,38 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The pack compares the coordinator's protocol number with its own before the first request."""
+
+import server
+from case import Connected
+
+from comfyui.errors import OtherVersion
+
+ABOUT = ("GET", "/v1")
+NODES = ("GET", "/v1/nodes")
+
+
+class Coordinator(Connected):
+    def start_old_server(self):
+        old = server.Server()
+        self.addCleanup(old.close)
+        old.about = {}  # as up to 1a1024b5d
+        return old
+
+    def test_an_old_one_gets_no_request_until_its_upgrade(self):
+        old = self.start_old_server()
+        self.connect(old.line())
+        client = self.cluster.client()
+        with self.assertRaisesRegex(OtherVersion, f"at {old.address} has distorch test.*update distorch on every PC"):
+            client.get("/v1/nodes", patience=3600)
+        self.assertEqual(old.requests, [ABOUT])
+        old.about = self.server.about
+        for _ in range(2):
+            self.assertTrue(client.get("/v1/nodes")["nodes"])
+        self.assertEqual(old.requests, [ABOUT, ABOUT, NODES, NODES])
+
+    def test_an_upgraded_one_serves_beside_an_old_one(self):
+        old = self.start_old_server()
+        self.connect(self.server.line(addresses=[old.address, self.server.address]))
+        self.assertTrue(self.cluster.client().get("/v1/nodes")["nodes"])
+        self.assertEqual(old.requests, [ABOUT])

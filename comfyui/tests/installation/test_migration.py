@@ -1,0 +1,67 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The files that earlier releases have left in ComfyUI's user directory open whole."""
+
+import json
+import os
+import pathlib
+import tempfile
+import unittest
+from unittest import mock
+
+from comfyui.checking import store
+from comfyui.gain import baselines
+from comfyui.lookahead.driver import settings, stored_origins, stored_proofs, stored_times
+from comfyui.prompts import graph
+from comfyui.setup import marker
+
+# By release and path: the files of a ComfyUI that was paired and has run prompts.
+RELEASED = json.loads((pathlib.Path(__file__).parents[1] / "testdata" / "released_user_files.json").read_bytes())
+
+
+class ReleasedFiles(unittest.TestCase):
+    def install(self, files):
+        self.user = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.enterContext(mock.patch.dict(os.environ, DISTORCH_TEST_USER=str(self.user), DISTORCH_CONNECTION="line"))
+        (self.user / "default").mkdir()
+        for name, content in files.items():
+            (self.user / name).write_text(json.dumps(content))
+
+    def load(self, name):
+        return json.loads((self.user / name).read_bytes())
+
+    def test_settings_and_pairings(self):
+        for release, route in (("5f943f2", ""), ("e9ab25c", "automatic"), ("1a1024b", "automatic")):
+            with self.subTest(release):
+                self.install(RELEASED[release])
+                self.assertEqual((settings.read().uses_other_gpus, settings.read().route), (True, route))
+                self.assertEqual(vars(marker.read()), RELEASED[release][marker.FILE])
+
+    def test_times_and_samplings_are_written_again_without_loss(self):
+        for release in ("e9ab25c", "1a1024b"):
+            for module in (stored_times, stored_origins):
+                with self.subTest(release, file=module.FILE.name):
+                    self.install(RELEASED[release])
+                    module.write(module.read())
+                    self.assertEqual(self.load(module.FILE.name), RELEASED[release][module.FILE.name])
+
+    def test_checks_are_written_again_without_loss(self):
+        for release, files in RELEASED.items():
+            with self.subTest(release):
+                self.install(files)
+                checks = store.Store(str(self.user / store.FILE))
+                checks.record(*checks.list_outcomes())
+                self.assertEqual(self.load(store.FILE), {"version": 1, **files[store.FILE]})
+
+    def test_bare_baselines_outlast_the_next_write(self):
+        self.install({baselines.FILE.name: {graph.digest([baselines.describe_setup(), "old"]): 2.5}})
+        times = baselines.Baselines()
+        times.add("new", 1.5)
+        times.save()
+        self.assertEqual(list(map(baselines.Baselines().find, ("old", "new"))), [2.5, 1.5])
+
+    def test_bare_proofs_outlast_the_next_write(self):
+        self.install({stored_proofs.FILE.name: [["pair", "old"]]})
+        stored_proofs.Store().add("pair", "new")
+        self.assertEqual(stored_proofs.Store().list_keys("pair"), {"old", "new"})
