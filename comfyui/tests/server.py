@@ -223,7 +223,7 @@ class Handler(BaseHTTPRequestHandler):
         if path == "/v1/files":
             return self.reply(200, {"files": []})
         if parts[1] == "files":
-            return self.fail(404, "not_found", "no node has this file")
+            return self.fail(400, "bad_request", "the file has no readable header")
         if parts[1] == "nodes":
             return self.reply(
                 200,

@@ -109,7 +109,7 @@ class BeforeSampling(case.Connected):
             ("injection Outside", lambda m: m.set_injections("Outside", [Change(lambda m: None)])),
             ("attention override", lambda m: m.set_model_optimized_attention(id)),
         ):
-            self.refuses(f"{name}.*no node has this file.*use a local MODEL", change)
+            self.refuses(f"{name}.*no readable header.*use a local MODEL", change)
 
     def test_empty_options_mean_nothing(self):
         patcher = self.load().clone()

@@ -22,7 +22,7 @@ from comfyui.errors import ClusterError
 from comfyui.lookahead.core import actions
 from comfyui.lookahead.core.gpus import Household
 from comfyui.lookahead.core.queued import Queued
-from comfyui.lookahead.core.timing.estimates import TOGETHER, Estimates, Subject
+from comfyui.lookahead.core.timing.estimates import TOGETHER, Subject
 from comfyui.lookahead.core.timing.forecast import HERE
 from comfyui.lookahead.driver.hardware import estimates, gpus
 from comfyui.lookahead.driver.hardware.comfyui_gpus import Traits

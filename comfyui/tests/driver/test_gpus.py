@@ -229,7 +229,7 @@ class DirectJobs(Case):
             ({"direct_jobs": "not_allowed"}, None, "both GPUs are NVIDIA's"),
             ({"direct_jobs": "not_allowed"}, FIRST, 'press "Allow ComfyUI jobs"'),
             ({"direct_jobs": "no_comfyui"}, FIRST, "the same ComfyUI as here"),
-            ({}, FIRST, "An update"),
+            ({}, FIRST, "another version of distorch"),
         ):
             (gpu,) = self.list_gpus(make_node("attic", make_device(0, 5), **fields), own=own)
             self.assertEqual((gpu.accepts_guests, text in gpu.direct_obstacle), (not text, True))

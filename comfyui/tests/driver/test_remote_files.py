@@ -97,8 +97,8 @@ class Lists(Laptop):
             self.assertEqual(self.files.list_names("vae"), [])
 
     def test_only_other_pcs_count(self):
-        for fields, expected in (({"holders": ["den"]}, ()), ({"holders": []}, ()), ({"holders": ["attic"]}, ("attic",))):
-            self.refresh(f"vae/{AE}", **fields)
+        for holders, expected in ((["den"], ()), ([], ()), (["attic"], ("attic",))):
+            self.refresh(f"vae/{AE}", holders=holders)
             self.assertEqual(self.files.find_holders("vae", AE), expected)
 
     def test_a_local_file_of_the_same_kind_wins(self):

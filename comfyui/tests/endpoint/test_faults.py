@@ -9,7 +9,7 @@ from unittest import mock
 from case import Connected
 
 from comfyui import client, errors
-from comfyui.endpoint import agent_errors, faults, outage
+from comfyui.endpoint import faults, outage
 from comfyui.errors import ClusterError, Unreachable
 from comfyui.lookahead.driver.job_data import copies
 from comfyui.lookahead.driver.processes.relay import is_outage

@@ -16,5 +16,6 @@ class Removal(unittest.TestCase):
     def test_every_json_file_of_the_pack_is_deleted(self):
         sources = [path for path in PACK.rglob("*.py") if "tests" not in path.relative_to(PACK).parts]
         texts = (path.read_text(encoding="utf-8") for path in sources)
-        names = {name for text in texts for name in re.findall(r'FILE = (?:JsonFile\()?"(distorch-[\w-]+\.json)"', text)}
+        pattern = r'FILE = (?:JsonFile\()?"(distorch-[\w-]+\.json)"'
+        names = {name for text in texts for name in re.findall(pattern, text)}
         self.assertEqual(names, {marker.FILE, *marker.RESULT_FILES})

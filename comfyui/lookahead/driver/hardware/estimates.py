@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Mapping
 from typing import Any
 
@@ -13,7 +12,6 @@ import comfy.model_management
 
 from ....cluster import FILE_EXTENSIONS
 from ....endpoint import state as endpoint_state
-from ....errors import ClusterError
 from ....prompts import moves, sizes
 from ....prompts.graph import Node
 from ....prompts.plan import Plan

@@ -122,7 +122,9 @@ def list_own_names(answer: Answer, others: Sequence[GPU]) -> frozenset[str]:
 
 
 def list_accelerators(node: Node) -> list[Device]:
-    return [device for device in node.get("devices") or [] if device["kind"] != "cpu"]
+    """A lost device may have no kind."""
+    devices = node.get("devices") or []
+    return [device for device in devices if (device.get("kind") or device["name"].partition(":")[0]) != "cpu"]
 
 
 def identify_pc(node: Node) -> Identity:
