@@ -44,7 +44,7 @@ class FakeCluster:
         return self
 
     def check(self, file, folder=""):
-        return None
+        return {"id": self.header["id"], "revision": "first", "warning": ""}
 
     def has_checked(self, names):
         return False
