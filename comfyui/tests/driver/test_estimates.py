@@ -22,7 +22,7 @@ from comfyui.errors import ClusterError
 from comfyui.lookahead.core import actions
 from comfyui.lookahead.core.gpus import Household
 from comfyui.lookahead.core.queued import Queued
-from comfyui.lookahead.core.timing.estimates import TOGETHER, Estimates, Subject
+from comfyui.lookahead.core.timing.estimates import TOGETHER, Subject
 from comfyui.lookahead.core.timing.forecast import HERE
 from comfyui.lookahead.driver.hardware import estimates, gpus
 from comfyui.lookahead.driver.hardware.comfyui_gpus import Traits
@@ -150,12 +150,3 @@ class Reading(unittest.TestCase):
             with self.assertRaises(ClusterError) as caught:
                 self.read(**changes)
             self.assertEqual(caught.exception.code, code)
-
-    def test_an_older_coordinator(self):
-        send = self.client.send
-
-        def send_to_unknown_route(method, path, *arguments):
-            return send(method, path.replace("prompt-forecast", "unknown"), *arguments)
-
-        with mock.patch.object(self.client, "send", send_to_unknown_route):
-            self.assertEqual(self.read(), Estimates())

@@ -9,7 +9,7 @@ from unittest import mock
 from case import Connected
 
 from comfyui import client, errors
-from comfyui.endpoint import agent_errors, faults, outage
+from comfyui.endpoint import faults, outage
 from comfyui.errors import ClusterError, Unreachable
 from comfyui.lookahead.driver.job_data import copies
 from comfyui.lookahead.driver.processes.relay import is_outage
@@ -79,16 +79,6 @@ class Retries(Connected):
         attempts = self.fail_forwards({**KERNEL_ERROR, "stage": "device", "final": False}, 2)
         self.sample(self.load())
         self.assertEqual(len(attempts), 2)
-
-
-class OlderCoordinator(Connected):
-    def test_lost_devices_are_its_agents_errors(self):
-        own = self.cluster.client()
-        listed = {"nodes": [{"name": "attic", "devices": [{"name": "cpu"}, {"name": "cuda:0", "lost": "it hangs"}]}]}
-        get = own.get
-        with mock.patch.object(own, "get", lambda path, timeout: listed if path == "/v1/nodes" else get(path, timeout)):
-            (entry,) = agent_errors.list_agent_errors(own, 60)
-        self.assertEqual((entry["node"], entry["text"]), ("attic", "device cuda:0 is lost: it hangs"))
 
 
 class Copies(unittest.TestCase):

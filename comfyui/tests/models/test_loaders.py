@@ -44,7 +44,7 @@ class FakeCluster:
         return self
 
     def check(self, file, folder=""):
-        return None
+        return {"id": self.header["id"], "revision": "first", "warning": ""}
 
     def has_checked(self, names):
         return False
@@ -232,12 +232,6 @@ class Loading(unittest.TestCase):
         self.assertTrue(all(torch.equal(made[name], t) for name, t in tensors.items()))
         declared = {name: shape for _, name, _, shape in json.loads(backend.graphs[0].text)["weights"]}
         self.assertEqual(declared, {"kernel": [2304], "narrow": [1280], "whole": [4, 320]})
-
-    def test_older_coordinator(self):
-        cluster = FakeCluster({})
-        cluster.get = mock.Mock(side_effect=ClusterError("no route", "not_found", {"unknown_route": True}))
-        with self.assertRaisesRegex(ClusterError, "update distorch"):
-            read(cluster)
 
 
 class Nodes(unittest.TestCase):

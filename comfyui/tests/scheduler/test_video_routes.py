@@ -39,7 +39,6 @@ class Videos(test_routes.Routes):
     SETTINGS = Settings(uses_other_gpus=True, route="automatic", divides_videos=True)
     doubt = None  # The result of the driver's check.
     shares = ""  # The cluster reports them for each sampling.
-    knows_tokens = True  # The coordinator is new enough.
 
     def prompt(self, seed, **changes):
         latent = node("VAEEncode", width=832, height=480, length=81)
@@ -49,9 +48,6 @@ class Videos(test_routes.Routes):
     def post(self, event):
         if isinstance(event, (events.Tick, events.RouteAsked)) and self.settings is not None:
             event = dataclasses.replace(event, group_doubts=mock.Mock(get=lambda *_: self.doubt))
-        elif isinstance(event, events.EstimatesRead) and self.knows_tokens:
-            estimates = dataclasses.replace(event.estimates, numerics=event.subject.numerics)
-            event = dataclasses.replace(event, estimates=estimates)
         elif isinstance(event, events.SamplingEnded) and event.place == TOGETHER:
             event = dataclasses.replace(event, shares=self.shares)
         return super().post(event)
@@ -85,12 +81,6 @@ class VideoRoutes(Videos):
         self.tick()
         self.assertFalse(self.read_tab()["route"]["asks_about_videos"])
         self.assertEqual({read.subject.numerics for read in self.list_actions(actions.ReadEstimates)}, {""})
-
-    def test_an_older_coordinator_gets_no_unknown_numerics(self):
-        self.knows_tokens = False
-        self.expect_times(140, 400, 70)
-        self.run_image()
-        self.assertEqual(self.place_next().numerics, "")
 
     def test_only_the_diffusion_model_moves_and_gets_no_idle_replica(self):
         self.expect_times(140, 400, 70)
@@ -350,13 +340,13 @@ class Rules(unittest.TestCase):
                 "latent": latent,
                 "sampler": node("KSampler", latent_image=["latent", 0]),
             }
-            self.assertEqual(sizes.is_video(prompt, "sampler"), expected, length)
+            self.assertEqual(sizes.has_video(prompt, ["sampler"]), expected, length)
 
     def test_the_frames_of_a_video_are_one_and_a_part_of_a_batch_is_none(self):
         for source, expected in ((node("LoadVideo", video="a.mp4"), True), (node("ImageFromBatch", length=2), False)):
             latent = node("VAEEncode", pixels=["source", 0])
             prompt = {"source": source, "latent": latent, "sampler": node("KSampler", latent_image=["latent", 0])}
-            self.assertEqual(sizes.is_video(prompt, "sampler"), expected, source)
+            self.assertEqual(sizes.has_video(prompt, ["sampler"]), expected, source)
 
     def test_a_video_does_not_hide_the_error_of_its_sound(self):
         x = torch.zeros(1, 1, 1000)
