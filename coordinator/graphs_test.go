@@ -86,8 +86,8 @@ func testCorrectedGraphIsWrittenOnce(t *testing.T) {
 	put(c, store.SpecKey("d"), &pb.DeploymentSpec{Name: "d", Id: "1", Generation: 1, Model: "m", ModelName: "m", Workload: &pb.Workload{
 		Dims: map[string]int64{"width": 64, "height": 64, "text_tokens": 8, "batch": 1},
 	}})
-	// The former build's plan: it names no graph, and the record is older.
-	put(c, store.PlanKey("d"), &pb.Plan{Deployment: "d", DeploymentId: "1", Epoch: 3, Generation: 1, Model: "m", ModelName: "m", Dtype: "bf16", Stages: []*pb.Stage{
+	// The former build's plan.
+	put(c, store.PlanKey("d"), &pb.Plan{Deployment: "d", DeploymentId: "1", Epoch: 3, Generation: 1, Model: "m", ModelName: "m", Graph: digestOf(t, former), Dtype: "bf16", Stages: []*pb.Stage{
 		{Node: "n-a", NodeName: "a", Device: "cpu", Address: "a:7800", Incarnation: "a1", Blocks: 8, Head: true, Tail: true},
 	}})
 
@@ -103,17 +103,13 @@ func testCorrectedGraphIsWrittenOnce(t *testing.T) {
 	}
 	stop()
 
-	// A former build leads and places again: by what the record has.
-	p := proto.CloneOf(st.Plans["d"].Value)
-	p.Graph, p.Epoch = "", 5
-	put(c, store.PlanKey("d"), p)
 	_, stop = c.run("two:1")
 	put(c, store.NodeKey("n-b"), nodeRecord("b", 1e9))
 	put(c, store.SpecKey("e"), spec("e", "m", func(s *pb.DeploymentSpec) {
 		s.Id, s.Generation, s.Workload.Dims = "2", 1, map[string]int64{"width": 64, "height": 64, "text_tokens": 8, "batch": 1}
 	}))
 	after := c.until("the next leader's first plan", planned("e", 1))
-	if after.Models["m"].Revision != st.Models["m"].Revision || after.Plans["d"].Value.Epoch != 5 {
+	if after.Models["m"].Revision != st.Models["m"].Revision || after.Plans["d"].Value.Epoch != 4 {
 		t.Errorf("the record was written again (%d, %d), or the plan (epoch %d)", st.Models["m"].Revision, after.Models["m"].Revision, after.Plans["d"].Value.Epoch)
 	}
 	stop()
@@ -131,19 +127,12 @@ func testOtherGraphIsNotReady(t *testing.T) {
 	p := &pb.Plan{Deployment: "d", DeploymentId: "1", Epoch: 1, Generation: 1, Model: "m", ModelName: "m", Stages: []*pb.Stage{{Node: "n-a", Incarnation: "a1", Blocks: 8, Head: true, Tail: true}}}
 	put(c, store.SpecKey("d"), &pb.DeploymentSpec{Name: "d", Id: "1", Generation: 1, Model: "m"})
 	c.loads(p, pb.Observed_READY, "")
-	for graph, want := range map[string]bool{"": true, digestOf(t, r): true, "another": false} {
+	for graph, want := range map[string]bool{"": false, digestOf(t, r): true, "another": false} {
 		p.Graph = graph
 		put(c, store.PlanKey("d"), p)
 		st := c.until("the plan", func(st *store.State) bool { return st.Plans["d"].Value.GetGraph() == graph })
 		if d := co.statuses.statusOf(st, "d"); d.Ready != want || want == strings.Contains(d.Message, "was corrected") {
 			t.Errorf("graph %q: ready %v, %q", graph, d.Ready, d.Message)
 		}
-	}
-	p.Graph = ""
-	put(c, store.PlanKey("d"), p)
-	put(c, store.ModelKey("m"), formerRecord(t, "m"))
-	st := c.until("the record", func(st *store.State) bool { return len(st.Models["m"].Value.GetHyperParameters()) > 0 })
-	if d := co.statuses.statusOf(st, "d"); d.Ready {
-		t.Error("a plan without a digest is ready, though its model's graph was changed after it was made")
 	}
 }

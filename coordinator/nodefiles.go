@@ -20,6 +20,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/clusterstate"
 	"github.com/distorch/distorch/coordinator/internal/convert"
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
+	"github.com/distorch/distorch/coordinator/migrate"
 	"github.com/distorch/distorch/internal/base/plaintext"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
@@ -176,7 +177,7 @@ func (f *nodeFiles) scanNodes(ctx context.Context, st *store.State, nodes map[st
 				failed = append(failed, id)
 				return
 			}
-			f.upgradeRecords(ctx, st, res.GetModels())
+			migrate.ModelRecords(ctx, f.reader.store, st, res.GetModels(), f.log)
 			mu.Lock()
 			defer mu.Unlock()
 			out = append(out, res.GetUnused()...)

@@ -35,10 +35,10 @@ func (sn *snapshotter) snapshot(st *store.State) reconcile.Snapshot {
 	s := reconcile.Snapshot{
 		Models: sn.graphs.ForPlanning(st), Blames: quarantine.ForPlanning(st), OnPanic: sn.guard.Report,
 	}
-	names, digests := modelfiles.Names(st), map[string]string{}
+	names := modelfiles.Names(st)
 	for i := range s.Models {
 		m := &s.Models[i]
-		m.Name, m.FileBytes, digests[m.ID] = names[m.ID], st.Models[m.ID].Value.GetFileBytes(), m.Digest
+		m.Name, m.FileBytes = names[m.ID], st.Models[m.ID].Value.GetFileBytes()
 	}
 	for id, e := range st.Nodes {
 		n := convert.NodeFromProto(id, e, st.Links[id].Value)
@@ -59,7 +59,6 @@ func (sn *snapshotter) snapshot(st *store.State) reconcile.Snapshot {
 	}
 	for name, e := range st.Plans {
 		p := convert.PlanFromProto(name, e.Value)
-		p.Graph = convert.PlanGraph(st, e, digests[p.Model])
 		quarantine.MarkLifted(st, &p)
 		s.Plans = append(s.Plans, p)
 	}

@@ -219,7 +219,7 @@ func (r *statusReporter) hasOutdatedGraph(st *store.State, deployment string) bo
 			if plan.Value.GetCausal() {
 				m = *m.AsCausal()
 			}
-			return m.Graph != nil && convert.PlanGraph(st, plan, m.Digest) != m.Digest
+			return m.Graph != nil && plan.Value.GetGraph() != m.Digest
 		}
 	}
 	return false

@@ -20,8 +20,7 @@ func storageVersionKey() Key[*wrapperspb.BytesValue] {
 	return newKey[*wrapperspb.BytesValue](kindOwner, partStorageVersion)
 }
 
-// Storage returns the storage version of the cluster's state, with the migrations of its records. No
-// version has needed a step yet.
+// Storage returns the storage version of the cluster's state, without steps.
 func (s *Store) Storage() storageversion.Place {
 	key := storageVersionKey()
 	return storageversion.Place{

@@ -189,6 +189,22 @@ func TestSwitchingBackResumesTheSameStages(t *testing.T) {
 	}
 }
 
+func TestWaitingEntryKeepsItsExclusions(t *testing.T) {
+	t.Parallel()
+	c := newCluster()
+	c.snapshot.Models = slices.Clone(c.snapshot.Models)
+	for i := range c.snapshot.Models {
+		c.snapshot.Models[i].Digest = "graph"
+	}
+	c.cacheNode("n", holdsTwo, holdsOne)
+	c.play(t, "+a +b")
+	failed := c.cacheNode("failed", holdsTwo, holdsOne)
+	c.plan("b").Barred = []Barred{{Node: failed.ID, Name: failed.Name, Failed: true, Revision: failed.Revision}}
+	if c.play(t, "+b"); c.locations() != "a=gpu b=waiting" {
+		t.Errorf("%s, although b has failed on the only free node", c.locations())
+	}
+}
+
 func TestPairSurvivesASnapshotBetweenItsTwoWrites(t *testing.T) {
 	t.Parallel()
 	c := newCluster()

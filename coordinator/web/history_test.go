@@ -28,7 +28,7 @@ func (c *cluster) History() *history.Log {
 	log := history.New()
 	log.Add([]*pb.EventRecord{
 		{UnixNanos: 1, From: "a", Kind: "node_changed", Level: 4, Fields: []byte(`{"node":"a","change":"left"}`)},
-		{UnixNanos: 2, From: "c", Kind: "plan_changed", Repeats: 4, Fields: []byte(`{"deployment":"d","cause":"node_left","why":"node a left the cluster","no_room":"needs 24 GB"}`)},
+		{UnixNanos: 2, From: "c", Kind: "plan_changed", Repeats: 4, Fields: []byte(`{"deployment":"d","cause":"node_left","why":"node a left the cluster","failed_node":"a","no_room":"needs 24 GB"}`)},
 	})
 	return log
 }

@@ -31,12 +31,12 @@ import (
 	"github.com/distorch/distorch/cmd/internal/support"
 	"github.com/distorch/distorch/coordinator"
 	"github.com/distorch/distorch/coordinator/endpoint"
+	"github.com/distorch/distorch/coordinator/migrate"
 	"github.com/distorch/distorch/coordinator/patches"
 	"github.com/distorch/distorch/coordinator/web"
 	"github.com/distorch/distorch/internal/base/awake"
 	"github.com/distorch/distorch/internal/base/protocol"
 	"github.com/distorch/distorch/internal/base/spool"
-	"github.com/distorch/distorch/internal/base/storageversion"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/gossip"
@@ -158,7 +158,7 @@ func (c Coordinator) run(ctx context.Context, running *atomic.Pointer[shutdown])
 	defer func() { err = errors.Join(err, stop()) }()
 	if err == nil {
 		_, err = ha.AwaitStore(ctx, c.Log, func(ctx context.Context) (*store.Store, error) {
-			return st, st.Storage().Migrate(ctx, storageversion.Current, c.Version)
+			return st, c.migration(st, members).Start(ctx)
 		})
 	}
 	if err != nil && ctx.Err() != nil {
@@ -168,6 +168,10 @@ func (c Coordinator) run(ctx context.Context, running *atomic.Pointer[shutdown])
 		return err
 	}
 	return c.wire(ctx, ca, members, st, etcd, running)
+}
+
+func (c Coordinator) migration(st *store.Store, members *ha.Membership) migrate.State {
+	return migrate.State{Store: st, Self: members.Credentials().Self().ID, Release: c.Version, Log: c.Log}
 }
 
 // wire builds the parts on an open store, whose etcd listens at etcd, and runs them until ctx ends.
@@ -348,6 +352,7 @@ func (c Coordinator) serve(ctx context.Context, p parts) error {
 	g, gctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return p.co.Run(gctx) })
 	g.Go(func() error { return p.store.GuardStorageVersion(gctx) })
+	g.Go(func() error { c.migration(p.store, p.members).Run(gctx); return nil })
 	g.Go(func() error { return p.revoked.Run(gctx) })
 	g.Go(func() error { return p.publisher.Run(gctx) })
 	g.Go(func() error { return kubernetes.CollectNodes(gctx, p.api, p.store, c.Log) })

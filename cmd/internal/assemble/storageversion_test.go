@@ -42,7 +42,7 @@ func testCoordinatorRefusesNewerState(t *testing.T) {
 		Endpoints: cluster.Etcd, TLS: creds.ClientTLS(identity.ALPNControl, identity.Expect{Roles: []identity.Role{identity.RoleEtcd}}),
 	})
 	must(err)
-	if r, err := st.Storage().Read(ctx, storageversion.Current); err != nil || r.Release != "v1" {
+	if r, err := st.Storage().Read(ctx, storageversion.Current); err != nil || !r.IsCurrent() || r.Release != "v1" {
 		t.Errorf("the state has the record %+v (%v), want that of the coordinator", r, err)
 	}
 	_ = st.Storage().Migrate(ctx, storageversion.Current+1, "v2") // The coordinator may stop its etcd meanwhile.

@@ -12,12 +12,11 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
-	"os"
-	"path/filepath"
 
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/distorch/distorch/coordinator/comfy/pool"
+	"github.com/distorch/distorch/coordinator/migrate"
 	"github.com/distorch/distorch/store"
 )
 
@@ -63,8 +62,8 @@ func (f *Farm) connection(ctx context.Context, client string) (string, error) {
 		return "", err
 	}
 	kept, unreadable := sealer.Open(nil, nil, stored.Value.GetValue(), nil)
-	if unreadable != nil { // earlier releases kept the line in a file
-		kept, _ = os.ReadFile(filepath.Join(f.cfg.Dir, "connection")) //nolint:errcheck // without one, a new token is created
+	if unreadable != nil {
+		kept = migrate.ConnectionLine(f.cfg.Dir)
 	}
 	line, err := co.ComfyConnection(ctx, client, string(kept))
 	if err != nil || unreadable == nil && line == string(kept) {

@@ -57,16 +57,6 @@ func correctedGraph(r *pb.ModelRecord, digest string) (_ *graph.Model, note stri
 	return g, ""
 }
 
-// PlanGraph returns the digest of the graph that a plan was made for. An older leader records none,
-// and used the graph that the model's record had at the time. The argument now is the digest of the
-// record's current graph.
-func PlanGraph(st *store.State, plan store.Entry[*pb.Plan], now string) string {
-	if g := plan.Value.GetGraph(); g != "" || plan.Revision < st.Models[plan.Value.GetModel()].Revision {
-		return g
-	}
-	return now
-}
-
 // loraFromProto reads the tensors of a LoRA's record.
 func loraFromProto(m reconcile.Model, r *pb.ModelRecord) reconcile.Model {
 	m.Problem = "it is a LoRA, which goes on top of a model (deploy --lora)"

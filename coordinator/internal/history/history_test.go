@@ -30,10 +30,10 @@ var (
 
 	unreachable = event.NodeChanged{On: den, Change: event.NodeUnreachable, Why: "no heartbeat for 3s"}
 	stageLost   = event.StageLost{Deployment: "flux", Epoch: 1, On: den, Why: "the connection broke"}
-	failedOver  = event.PlanChanged{Deployment: "flux", Epoch: 2, Cause: event.CauseUnreachable, Why: "node den cannot be reached at den:1: refused", Nodes: []string{"studio", "attic"}}
+	failedOver  = event.PlanChanged{Deployment: "flux", Epoch: 2, Cause: event.CauseUnreachable, Why: "node den cannot be reached at den:1: refused", FailedNode: "den", Nodes: []string{"studio", "attic"}}
 	repeated    = event.ForwardRepeated{Deployment: "flux", Step: 6}
 	continued   = event.ForwardDone{Deployment: "flux", Step: 6, Outcome: event.OutcomeDone, Repeats: 1, Seconds: 4.2}
-	unplaced    = event.PlanChanged{Deployment: "flux", Epoch: 2, Cause: event.CauseLeft, Why: "node den left the cluster", NoRoom: "it needs 24 GB"}
+	unplaced    = event.PlanChanged{Deployment: "flux", Epoch: 2, Cause: event.CauseLeft, Why: "node den left the cluster", FailedNode: "den", NoRoom: "it needs 24 GB"}
 )
 
 func TestOnlyLackOfMemoryIsAnEviction(t *testing.T) {
@@ -41,31 +41,13 @@ func TestOnlyLackOfMemoryIsAnEviction(t *testing.T) {
 	page := logOf(t,
 		event.PlanChanged{Deployment: "a", Cause: event.CauseUnloaded, Why: "wan needed its memory"},
 		event.PlanChanged{Deployment: "b", Cause: event.CauseUnloaded, Trigger: event.CauseChanged, Why: "the deployment changed"},
-		event.PlanChanged{Deployment: "c", Cause: event.CauseUnloaded, Trigger: event.CauseDevice, Why: raw},
+		event.PlanChanged{Deployment: "c", Cause: event.CauseUnloaded, Trigger: event.CauseDevice, Why: raw, FailedNode: "attic", FailedDevice: "cpu"},
 	).Page(Query{Limit: defaultLimit}, start)
 	if want := "1 eviction in the last 24 hours."; page.Headline != want {
 		t.Errorf("got %q, want %q", page.Headline, want)
 	}
 	if e := page.Entries[0]; e.Cause != "Machine attic lost device cpu." || e.Machine != "attic" || !strings.Contains(e.Events[0].Text, raw) {
 		t.Errorf("the cause must be a sentence, and the event must keep the error: %+v", e)
-	}
-}
-
-func TestFailuresOfReleasedLeaders(t *testing.T) {
-	for _, c := range []struct {
-		cause              event.Cause
-		why, machine, want string
-	}{
-		{event.CauseUnreachable, "node den cannot be reached at den:1: refused", "den", "Machine den stopped answering."},
-		{event.CauseUnreachable, "node den, which keeps blocks, cannot be reached: refused", "den", "Machine den stopped answering."},
-		{event.CauseUnreachable, "nodes den and attic do not reach each other", "", "Machines den and attic do not reach each other."},
-		{event.CauseDevice, "node den lost device cuda:0: the driver failed", "den", "Machine den lost device cuda:0."},
-		{event.CauseFiles, "node den: its copy differs", "den", "Machine den: its copy differs."},
-	} {
-		e := logOf(t, event.PlanChanged{Deployment: "flux", Cause: c.cause, Why: c.why}).Page(Query{Limit: 1}, start).Entries[0]
-		if e.Machine != c.machine || e.Cause != c.want {
-			t.Errorf("%q: machine %q, cause %q", c.why, e.Machine, e.Cause)
-		}
 	}
 }
 

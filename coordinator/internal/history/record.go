@@ -90,9 +90,6 @@ func newRecord(e *pb.EventRecord) *record {
 
 func (r *record) decodeFacts() {
 	_ = json.Unmarshal(r.Fields, &r.facts) // a field of another type stays empty
-	if r.Kind == kindPlanChanged && r.facts.FailedNode == "" {
-		r.facts.FailedNode, r.facts.FailedDevice = releasedFailure(r.facts.Why)
-	}
 }
 
 // truncate keeps s valid UTF-8, which gRPC requires.

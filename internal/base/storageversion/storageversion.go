@@ -4,7 +4,7 @@
 // Package storageversion records the version of stored data, refuses data from a newer release, and
 // runs the migrations from older versions. The data directory and etcd each hold one [Record].
 //
-// The store, the identity package and the commands import it. It imports only internal/base.
+// The store, the identity package, coordinator/migrate and the commands import it. It imports only internal/base.
 package storageversion
 
 import (
@@ -15,8 +15,9 @@ import (
 )
 
 // Current is the storage version that this build reads and writes. Raise it when an older release would
-// misread new data, and add the steps to both places.
-const Current = 1
+// misread new data, and add the steps to coordinator/migrate. Raise protocol.Version too, by which
+// coordinators tell that all of them are upgraded.
+const Current = 2
 
 // first is the version of data that has no record.
 const first = 1
@@ -29,6 +30,9 @@ type Record struct {
 	// Release is the version of distorch that wrote the record.
 	Release string `json:"release,omitzero"`
 }
+
+// IsCurrent reports whether the data needs no migration by this build.
+func (r Record) IsCurrent() bool { return r.Version == Current && !r.IsMigrating }
 
 // parse decodes a record. Nil stands for a missing record, which means version 1.
 func parse(raw []byte) (Record, error) {
@@ -131,10 +135,6 @@ func (p Place) Migrate(ctx context.Context, target int, release string) error {
 		case r.IsMigrating:
 		case r.Version < target:
 			next.Version, next.IsMigrating = r.Version+1, true
-		case raw == nil:
-			// A missing record means the same, so a full or read-only disk need not stop the program.
-			_ = p.Swap(ctx, nil, next.Encode()) //nolint:errcheck // see above
-			return nil
 		default:
 			return nil
 		}

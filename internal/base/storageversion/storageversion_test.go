@@ -90,12 +90,6 @@ func TestMigrationNeverLowersAnotherProcessesVersion(t *testing.T) {
 	}
 }
 
-func TestFirstVersionNeedsNoWrite(t *testing.T) {
-	if err := new(disk).place().Migrate(t.Context(), 1, "v1"); err != nil {
-		t.Errorf("on a full disk: %v", err)
-	}
-}
-
 func TestDataDirectory(t *testing.T) {
 	dir := t.TempDir()
 	if r, err := ReadDir(dir); err != nil || r.Version != 1 {

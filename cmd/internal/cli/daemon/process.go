@@ -25,7 +25,6 @@ import (
 	"github.com/distorch/distorch/cmd/internal/service"
 	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/internal/base/oserror"
-	"github.com/distorch/distorch/internal/base/storageversion"
 	"github.com/distorch/distorch/internal/base/wholefile"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
@@ -127,7 +126,7 @@ func openProcess(ctx context.Context, env *cmdutil.Env, cfg *config.Config, log 
 	if err != nil {
 		return nil, err
 	}
-	if err := migrateDir(ctx, dir, storageversion.Current, env.Version); err != nil {
+	if err := migrateDir(ctx, dir, env.Version); err != nil {
 		return nil, err
 	}
 	r := &process{dir: dir, log: log, metrics: metrics.New(env.Version), stop: func() {}, done: make(chan struct{})}
