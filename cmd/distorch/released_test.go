@@ -20,7 +20,10 @@ import (
 	"time"
 
 	"github.com/distorch/distorch/internal/base/child"
+	"github.com/distorch/distorch/internal/base/storageversion"
+	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/test/support/cluster"
+	"github.com/distorch/distorch/transport/identity"
 )
 
 // releasedDigest is the digest that every release gave for the image of checkStoredCluster.
@@ -56,6 +59,7 @@ func TestReleasedStateOpens(t *testing.T) {
 				distorch(t, data, "restore", filepath.Join(dir, c.backup))
 			}
 			stopSecond := checkStoredCluster(t, data, filepath.Join(dir, "agent2"), c.deployments)
+			checkMigrated(t, data, filepath.Join(dir, "agent2"))
 			if c.name == "49e9627" { // one running cluster is enough
 				checkDoctorReport(t, data)
 				stopSecond()
@@ -107,6 +111,31 @@ func checkStoredCluster(t *testing.T, data, agentData string, deployments []stri
 		}
 	}
 	return stopSecond
+}
+
+// checkMigrated checks that both data directories and the running coordinator's etcd have the current storage version.
+func checkMigrated(t *testing.T, data, agentData string) {
+	t.Helper()
+	must := func(err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	dir, err := identity.OpenDir(data)
+	must(err)
+	creds, err := dir.Load(identity.SlotCoordinator)
+	must(err)
+	st, err := store.Open(t.Context(), store.Config{
+		Endpoints: []string{"https://127.0.0.1:27802"}, TLS: creds.ClientTLS(identity.ALPNControl, identity.Expect{Roles: []identity.Role{identity.RoleEtcd}}),
+	})
+	must(err)
+	defer st.Close()
+	for _, place := range []storageversion.Place{storageversion.InDir(data), storageversion.InDir(agentData), st.Storage()} {
+		if r, err := place.Read(t.Context(), storageversion.Current); err != nil || !r.IsCurrent() {
+			t.Errorf("%s has the record %+v (%v), want the current storage version", place.Name, r, err)
+		}
+	}
 }
 
 // command is this test's binary as distorch; see TestMain.
