@@ -48,7 +48,8 @@ func TestReleasedStateOpens(t *testing.T) {
 		{name: "d4e30a8", release: "d4e30a8", deployments: []string{"picture", "shared"}},
 		{name: "5f943f2", release: "5f943f2", deployments: []string{"picture", "shared"}},
 		{name: "e9ab25c", release: "e9ab25c", deployments: []string{"picture", "shared"}},
-		{name: "backup of e9ab25c", release: "e9ab25c", deployments: []string{"picture", "shared"}, backup: "cluster.backup"},
+		{name: "1a1024b", release: "1a1024b", deployments: []string{"picture", "shared"}},
+		{name: "backup of 1a1024b", release: "1a1024b", deployments: []string{"picture", "shared"}, backup: "cluster.backup"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			dir := t.TempDir()

@@ -34,6 +34,7 @@ func TestReleasedFarmOpens(t *testing.T) {
 	checkReleasedFarm(t, "d4e30a8", "8ce34942-9c0e-4f55-b7da-0b170e47c573", "6c90f0c9-4778-4cb6-91d9-95802c27e928", "f978446f-7850-4640-8ad2-944a88d8d084")
 	checkReleasedFarm(t, "5f943f2", "5f5c16e6-4845-44a2-875e-1b79d3b3db2e", "39da6da2-ef8f-4349-bfa6-c261f2da7b7e", "3f4c9dcd-2c69-4d8f-b272-8ddcb732e611")
 	checkReleasedFarm(t, "e9ab25c", "f9280952-5632-4640-ac97-7f0887814b88", "92ca0c00-033d-49df-b17a-c4cedaf0c08e", "4a8c9aea-78de-46cb-a128-1b906dabfc06")
+	checkReleasedFarm(t, "1a1024b", "edc6826c-65ac-46ab-820b-145efd5b909a", "780c4034-32ff-4d40-a0ec-746b7aa954b8", "ea7fbb28-c981-4e19-b594-ceafb5819977")
 }
 
 // checkReleasedFarm opens the farm of one release. The other arguments are the ids of its prompts.
