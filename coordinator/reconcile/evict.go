@@ -183,9 +183,6 @@ func (w *reconciler) waitingProposal(spec *Spec, now *Plan, wait *Eviction) *Pro
 		p.Eviction.InRAM = new(*inRAM) // effects must not point into the snapshot
 	}
 	p.Barred = w.excludedNodes(spec, now)
-	if m := w.modelOf(spec); m != nil {
-		p.Graph = m.Digest // An exclusion lasts only while the plan's graph is current.
-	}
 	w.why[spec.Name] = cause{class: event.CauseWaiting, text: wait.Reason}
 	return &Proposal{Plan: p, Err: errWaiting}
 }

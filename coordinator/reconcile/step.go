@@ -322,8 +322,8 @@ func (w *reconciler) excludedNodes(spec *Spec, p *Plan) []Barred {
 		switch {
 		case n == nil:
 			add(Barred{Node: b.Node, Name: b.Name})
-		case b.File != "" && b.File != w.fileVersion(spec.Model, b.Node), w.hasOutdatedGraph(p):
-			// The failure was with another file or graph, so the exclusion ends.
+		case b.File != "" && b.File != w.fileVersion(spec.Model, b.Node), p.Graph != "" && w.hasOutdatedGraph(p):
+			// The failure was with another file or graph, so the exclusion ends. A waiting or refused plan has no graph.
 		case b.Failed && !b.Lifted && n.Revision == b.Revision:
 			add(b)
 		}
