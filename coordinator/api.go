@@ -43,13 +43,13 @@ func (c *Coordinator) CopyProgress(deployment string) string {
 // SetClientMachine records which nodes run on the machine of the calling client. No nodes means that its machine has
 // no agent. The record affects later plans, and moves no running deployment. Errors are gRPC's.
 func (c *Coordinator) SetClientMachine(ctx context.Context, nodes []string) error {
-	return c.SetClientDevices(ctx, nodes, nil)
+	return c.SetClientDevices(ctx, nodes, nil, nil)
 }
 
 // SetClientDevices is SetClientMachine, and also records the GPUs that the client itself uses, as NODE/DEVICE. If
-// devices is nil and the nodes are unchanged, the previous GPUs stay recorded.
-func (c *Coordinator) SetClientDevices(ctx context.Context, nodes, devices []string) error {
-	return c.machines.set(ctx, nodes, devices)
+// devices is nil and the nodes are unchanged, the previous GPUs stay recorded. If comfyUI is nil, the previous one does.
+func (c *Coordinator) SetClientDevices(ctx context.Context, nodes, devices []string, comfyUI *pb.ClientComfyUI) error {
+	return c.machines.set(ctx, nodes, devices, comfyUI)
 }
 
 // ComfyConnection returns the connection string with which the coordinator's own ComfyUI workers

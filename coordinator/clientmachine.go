@@ -4,6 +4,7 @@
 package coordinator
 
 import (
+	"cmp"
 	"context"
 	"net"
 	"slices"
@@ -16,6 +17,9 @@ import (
 	"github.com/distorch/distorch/store"
 )
 
+// maxComfyUIBytes limits a client's description of its ComfyUI, which every agent receives.
+const maxComfyUIBytes = 256 << 10
+
 // clientMachines records which nodes run on the machines of clients.
 type clientMachines struct {
 	reader    *stateReader
@@ -25,10 +29,13 @@ type clientMachines struct {
 }
 
 // set implements [Coordinator.SetClientDevices].
-func (c *clientMachines) set(ctx context.Context, nodes, devices []string) error {
+func (c *clientMachines) set(ctx context.Context, nodes, devices []string, comfyUI *pb.ClientComfyUI) error {
 	client, isClient := Client(ctx)
 	if !isClient {
 		return toStatus(invalid("only a client can report its machine; use a token from `distorch token create --client NAME`"))
+	}
+	if proto.Size(comfyUI) > maxComfyUIBytes {
+		return toStatus(invalid("the description of ComfyUI exceeds 256 KiB; report fewer node packs"))
 	}
 	st, err := c.reader.read(ctx)
 	if err != nil {
@@ -43,6 +50,7 @@ func (c *clientMachines) set(ctx context.Context, nodes, devices []string) error
 		m.Nodes, m.HasCoordinator = append(m.Nodes, node.GetName()), m.HasCoordinator || c.isOnThisMachine(node)
 	}
 	before := st.ClientMachines[client].Value
+	m.Comfyui = cmp.Or(comfyUI, before.GetComfyui())
 	for _, name := range devices {
 		if err := checkDeviceName(st, name); err != nil {
 			return toStatus(err)

@@ -4,6 +4,7 @@
 package coordinator
 
 import (
+	"strings"
 	"testing"
 
 	"google.golang.org/grpc/codes"
@@ -48,4 +49,23 @@ func testClientMachine(t *testing.T) {
 	if err := co.SetClientMachine(OnBehalf(t.Context(), "studio"), []string{"c"}); status.Code(err) != codes.NotFound {
 		t.Errorf("a report of an unknown node: %v", err)
 	}
+}
+
+func TestClientsComfyUIStaysRecorded(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		co, ctx := newCluster(t).new("b:7801"), OnBehalf(t.Context(), "studio")
+		for _, report := range []*pb.ClientComfyUI{{Version: "0.49.0"}, {Version: "0.50.0"}, nil} {
+			if err := co.SetClientDevices(ctx, nil, nil, report); err != nil {
+				t.Fatal(err)
+			}
+		}
+		err := co.SetClientDevices(ctx, nil, nil, &pb.ClientComfyUI{Version: strings.Repeat("9", maxComfyUIBytes)})
+		if status.Code(err) != codes.InvalidArgument {
+			t.Errorf("a report above the limit: %v", err)
+		}
+		e, err := store.Get(ctx, co.machines.store, store.ClientMachineKey("studio"))
+		if got := e.Value.GetComfyui().GetVersion(); err != nil || got != "0.50.0" {
+			t.Errorf("the record has the version %q: %v", got, err)
+		}
+	})
 }

@@ -787,7 +787,7 @@ paths:
         required: true
         content:
           application/json:
-            schema: {type: object, additionalProperties: false, properties: {nodes: {type: array, items: {type: string}, description: "names; empty if the machine has no agent"}, devices: {type: array, items: {type: string}, description: "NODE/DEVICE of the GPUs that the client itself uses; without it, the last list stays"}}}
+            schema: {type: object, additionalProperties: false, properties: {nodes: {type: array, items: {type: string}, description: "names; empty if the machine has no agent"}, devices: {type: array, items: {type: string}, description: "NODE/DEVICE of the GPUs that the client itself uses; without it, the last list stays"}, comfyui: {type: object, additionalProperties: false, description: "what another PC needs to install the same ComfyUI, in at most 256 KiB; without it, the last one stays", properties: {version: {type: string}, packs: {type: array, items: {type: object, additionalProperties: false, properties: {name: {type: string}, source: {type: string, description: "a git repository's https address or a Registry id; empty if it is unknown"}, revision: {type: string, description: "the commit or the Registry's version"}, digest: {type: string, description: "SHA-256 of its Python files, in hex"}}}}}}}}
       responses:
         "200":
           description: The report is stored.

@@ -180,7 +180,7 @@ func (c *cluster) Undeploy(_ context.Context, r *pb.UndeployRequest) (*pb.Undepl
 	return &pb.UndeployResponse{}, nil
 }
 
-func (c *cluster) SetClientDevices(_ context.Context, nodes, _ []string) error {
+func (c *cluster) SetClientDevices(_ context.Context, nodes, _ []string, _ *pb.ClientComfyUI) error {
 	if len(nodes) > 0 && nodes[0] == "x" {
 		return status.Error(codes.NotFound, "there is no node x")
 	}

@@ -162,6 +162,7 @@ func TestEveryDocumentedAnswer(t *testing.T) {
 		{"POST", "/v1/free", []byte(`{"devices":["x/cuda:0"]}`), 404},
 		{"POST", "/v1/free", large, 413},
 		{"PUT", "/v1/client/machine", []byte(`{"nodes":["a"]}`), 200},
+		{"PUT", "/v1/client/machine", []byte(`{"comfyui":{"version":"0.50.0","packs":[{"name":"a","source":"a","revision":"1.0.0","digest":""}]}}`), 200},
 		{"PUT", "/v1/client/machine", []byte(`{"nodes":"a"}`), 400},
 		{"PUT", "/v1/client/machine", []byte(`{"nodes":["x"]}`), 404},
 		{"PUT", "/v1/client/machine", large, 413},

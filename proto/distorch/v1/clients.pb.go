@@ -30,6 +30,7 @@ type ClientMachine struct {
 	Nodes          []string               `protobuf:"bytes,1,rep,name=nodes,proto3" json:"nodes,omitempty"`                                          // names of the agents on that machine; empty: it has none
 	HasCoordinator bool                   `protobuf:"varint,2,opt,name=has_coordinator,json=hasCoordinator,proto3" json:"has_coordinator,omitempty"` // the coordinator that the client uses runs there too
 	Devices        []string               `protobuf:"bytes,3,rep,name=devices,proto3" json:"devices,omitempty"`                                      // NODE/DEVICE of the GPUs that the client itself uses; empty: not known
+	Comfyui        *ClientComfyUI         `protobuf:"bytes,4,opt,name=comfyui,proto3" json:"comfyui,omitempty"`                                      // absent: not reported
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -85,15 +86,154 @@ func (x *ClientMachine) GetDevices() []string {
 	return nil
 }
 
+func (x *ClientMachine) GetComfyui() *ClientComfyUI {
+	if x != nil {
+		return x.Comfyui
+	}
+	return nil
+}
+
+// ClientComfyUI is what another PC needs to install the same ComfyUI. Only its size is validated before it is stored.
+type ClientComfyUI struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Version       string                 `protobuf:"bytes,1,opt,name=version,proto3" json:"version,omitempty"`
+	Packs         []*ClientPack          `protobuf:"bytes,2,rep,name=packs,proto3" json:"packs,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ClientComfyUI) Reset() {
+	*x = ClientComfyUI{}
+	mi := &file_distorch_v1_clients_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ClientComfyUI) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ClientComfyUI) ProtoMessage() {}
+
+func (x *ClientComfyUI) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_clients_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ClientComfyUI.ProtoReflect.Descriptor instead.
+func (*ClientComfyUI) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_clients_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *ClientComfyUI) GetVersion() string {
+	if x != nil {
+		return x.Version
+	}
+	return ""
+}
+
+func (x *ClientComfyUI) GetPacks() []*ClientPack {
+	if x != nil {
+		return x.Packs
+	}
+	return nil
+}
+
+// ClientPack is a node pack of a client's ComfyUI.
+type ClientPack struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`         // of its folder
+	Source        string                 `protobuf:"bytes,2,opt,name=source,proto3" json:"source,omitempty"`     // a git repository's https address, or an id in Comfy's Registry; empty: not known
+	Revision      string                 `protobuf:"bytes,3,opt,name=revision,proto3" json:"revision,omitempty"` // the commit, or the Registry's version
+	Digest        string                 `protobuf:"bytes,4,opt,name=digest,proto3" json:"digest,omitempty"`     // SHA-256 of its Python files, in hex
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ClientPack) Reset() {
+	*x = ClientPack{}
+	mi := &file_distorch_v1_clients_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ClientPack) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ClientPack) ProtoMessage() {}
+
+func (x *ClientPack) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_clients_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ClientPack.ProtoReflect.Descriptor instead.
+func (*ClientPack) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_clients_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *ClientPack) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *ClientPack) GetSource() string {
+	if x != nil {
+		return x.Source
+	}
+	return ""
+}
+
+func (x *ClientPack) GetRevision() string {
+	if x != nil {
+		return x.Revision
+	}
+	return ""
+}
+
+func (x *ClientPack) GetDigest() string {
+	if x != nil {
+		return x.Digest
+	}
+	return ""
+}
+
 var File_distorch_v1_clients_proto protoreflect.FileDescriptor
 
 const file_distorch_v1_clients_proto_rawDesc = "" +
 	"\n" +
-	"\x19distorch/v1/clients.proto\x12\vdistorch.v1\"h\n" +
+	"\x19distorch/v1/clients.proto\x12\vdistorch.v1\"\x9e\x01\n" +
 	"\rClientMachine\x12\x14\n" +
 	"\x05nodes\x18\x01 \x03(\tR\x05nodes\x12'\n" +
 	"\x0fhas_coordinator\x18\x02 \x01(\bR\x0ehasCoordinator\x12\x18\n" +
-	"\adevices\x18\x03 \x03(\tR\adevicesB;Z9github.com/distorch/distorch/proto/distorch/v1;distorchv1b\x06proto3"
+	"\adevices\x18\x03 \x03(\tR\adevices\x124\n" +
+	"\acomfyui\x18\x04 \x01(\v2\x1a.distorch.v1.ClientComfyUIR\acomfyui\"X\n" +
+	"\rClientComfyUI\x12\x18\n" +
+	"\aversion\x18\x01 \x01(\tR\aversion\x12-\n" +
+	"\x05packs\x18\x02 \x03(\v2\x17.distorch.v1.ClientPackR\x05packs\"l\n" +
+	"\n" +
+	"ClientPack\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
+	"\x06source\x18\x02 \x01(\tR\x06source\x12\x1a\n" +
+	"\brevision\x18\x03 \x01(\tR\brevision\x12\x16\n" +
+	"\x06digest\x18\x04 \x01(\tR\x06digestB;Z9github.com/distorch/distorch/proto/distorch/v1;distorchv1b\x06proto3"
 
 var (
 	file_distorch_v1_clients_proto_rawDescOnce sync.Once
@@ -107,16 +247,20 @@ func file_distorch_v1_clients_proto_rawDescGZIP() []byte {
 	return file_distorch_v1_clients_proto_rawDescData
 }
 
-var file_distorch_v1_clients_proto_msgTypes = make([]protoimpl.MessageInfo, 1)
+var file_distorch_v1_clients_proto_msgTypes = make([]protoimpl.MessageInfo, 3)
 var file_distorch_v1_clients_proto_goTypes = []any{
 	(*ClientMachine)(nil), // 0: distorch.v1.ClientMachine
+	(*ClientComfyUI)(nil), // 1: distorch.v1.ClientComfyUI
+	(*ClientPack)(nil),    // 2: distorch.v1.ClientPack
 }
 var file_distorch_v1_clients_proto_depIdxs = []int32{
-	0, // [0:0] is the sub-list for method output_type
-	0, // [0:0] is the sub-list for method input_type
-	0, // [0:0] is the sub-list for extension type_name
-	0, // [0:0] is the sub-list for extension extendee
-	0, // [0:0] is the sub-list for field type_name
+	1, // 0: distorch.v1.ClientMachine.comfyui:type_name -> distorch.v1.ClientComfyUI
+	2, // 1: distorch.v1.ClientComfyUI.packs:type_name -> distorch.v1.ClientPack
+	2, // [2:2] is the sub-list for method output_type
+	2, // [2:2] is the sub-list for method input_type
+	2, // [2:2] is the sub-list for extension type_name
+	2, // [2:2] is the sub-list for extension extendee
+	0, // [0:2] is the sub-list for field type_name
 }
 
 func init() { file_distorch_v1_clients_proto_init() }
@@ -130,7 +274,7 @@ func file_distorch_v1_clients_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_distorch_v1_clients_proto_rawDesc), len(file_distorch_v1_clients_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   1,
+			NumMessages:   3,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
