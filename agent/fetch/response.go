@@ -33,6 +33,16 @@ func checkRedirect(next *http.Request, via []*http.Request) error {
 	return nil
 }
 
+// hasPlainHop reports whether one of the requests that have led to a response was without TLS.
+func hasPlainHop(resp *http.Response) bool {
+	for ; resp != nil && resp.Request != nil; resp = resp.Request.Response {
+		if resp.Request.URL.Scheme != "https" {
+			return true
+		}
+	}
+	return false
+}
+
 // isWebPage reports whether a response is a login page or an error message instead of a model. It also
 // looks at the first bytes, because some servers declare every file as HTML. The body stays complete.
 func isWebPage(resp *http.Response) bool {

@@ -51,6 +51,23 @@ func TestTokenStaysOnTheFirstHost(t *testing.T) {
 	}
 }
 
+func TestRedirectWithoutTLSIsNoticed(t *testing.T) {
+	t.Parallel()
+	for middle, want := range map[string]bool{"https://files.test/b": false, "http://files.test/b": true} {
+		client := downloadClient()
+		client.Transport = roundTripFunc(func(r *http.Request) *http.Response {
+			next := map[string]string{"/a": middle, "/b": "https://files.test/c"}[r.URL.Path]
+			if next == "" {
+				return &http.Response{StatusCode: http.StatusOK, Body: http.NoBody, Request: r}
+			}
+			return &http.Response{StatusCode: http.StatusFound, Header: http.Header{"Location": {next}}, Body: http.NoBody, Request: r}
+		})
+		if resp, err := client.Get("https://hub.test/a"); err != nil || hasPlainHop(resp) != want {
+			t.Errorf("through %s: want %t, got the opposite or %v", middle, want, err)
+		}
+	}
+}
+
 func TestLoginPageKeepsThePartialFile(t *testing.T) {
 	t.Parallel()
 	content := bytes.Repeat([]byte("GGUF\x03\x00\x00\x00"), 1000)

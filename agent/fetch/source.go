@@ -26,8 +26,25 @@ const silence = time.Minute
 // source is a model's bytes from some place on.
 type source struct {
 	io.Reader
-	from, total int64 // total 0: not known
-	end         func() error
+	from, total  int64 // total 0: not known
+	end          func() error
+	isDowngraded bool // a redirect has led from https to http
+}
+
+// ErrNotFound is the cause of an error for a file that the server does not have.
+var ErrNotFound = errors.New("404 Not Found")
+
+// Open starts the download of a file whose digest is not known. Only TLS protects it, so a redirect from https to
+// http is an error. It uses the proxies and the timeout of Fetch.
+func Open(ctx context.Context, url string) (io.ReadCloser, error) {
+	in, err := open(ctx, Model{URL: url}, 0)
+	if err != nil {
+		return nil, err
+	}
+	if in.isDowngraded {
+		return nil, errors.Join(fmt.Errorf("%s redirects to an address without https", shown(url)), in.Close())
+	}
+	return in, nil
 }
 
 func (s *source) Close() error { return s.end() }
@@ -62,6 +79,7 @@ func open(ctx context.Context, m Model, from int64) (*source, error) {
 		}
 		return n, err
 	})
+	s.isDowngraded = u.Scheme == "https" && hasPlainHop(resp)
 	if resp.StatusCode == http.StatusPartialContent {
 		s.from = from
 	}
@@ -125,6 +143,8 @@ func ask(ctx context.Context, m Model, from int64) (*http.Response, error) {
 		return nil, fmt.Errorf("%s answers with a web page instead of the file: check that the URL is a download link, and that the access token is valid", shown(m.URL))
 	case from > 0 && (resp.StatusCode == http.StatusRequestedRangeNotSatisfiable || resp.StatusCode == http.StatusPartialContent):
 		return ask(ctx, m, 0)
+	case resp.StatusCode == http.StatusNotFound:
+		return nil, fmt.Errorf("%s answers %w", shown(m.URL), ErrNotFound)
 	case resp.StatusCode == http.StatusUnauthorized || resp.StatusCode == http.StatusForbidden:
 		return nil, fmt.Errorf("%s answers %s: the access token is missing or not accepted", shown(m.URL), resp.Status)
 	}
@@ -146,5 +166,5 @@ func openFile(ctx context.Context, path string, from int64) (*source, error) {
 	if err != nil {
 		return nil, errors.Join(err, f.Close())
 	}
-	return &source{reader(ctx, f), from, info.Size(), f.Close}, nil
+	return &source{Reader: reader(ctx, f), from: from, total: info.Size(), end: f.Close}, nil
 }
