@@ -51,6 +51,10 @@ class Machine:
         # The node of `distorch up`, if that runs here. Without a network its address belongs to no machine.
         self.beside_coordinator: tuple[str, ...] = ()
         self.gpus: tuple[str, ...] = ()  # NODE/DEVICE of ComfyUI's own GPU, once it is known; the next report has it
+        # Returns what another PC needs to install the same ComfyUI. It is slow, so only the reporting thread calls it.
+        self.describe_comfyui: Callable[[], dict[str, Any]] = dict
+        self._comfyui: dict[str, Any] = {}
+        self._reported_comfyui: dict[str, Any] = {}
         self._clock = clock
         self._lock = threading.Lock()
         self._client: Client | None = None
@@ -89,6 +93,7 @@ class Machine:
         """Calls report if this ComfyUI has a connection. It raises nothing."""
         try:
             if connection.given():
+                self._comfyui = self._comfyui or self.describe_comfyui()
                 self.report(find_client())
         except Exception as e:  # The tab shows an unusable connection, and the thread must outlast it.
             log.debug("distorch: this machine was not reported to the cluster: %s", e)
@@ -100,6 +105,7 @@ class Machine:
                 self._client, self._reported, self.nodes, self.beside_coordinator = client, None, (), ()
                 self._connected_at = self._clock()
                 self._reported_gpus = ()
+                self._reported_comfyui = {}
             elif self._clock() < self._due:
                 return
             self._due = self._clock() + RETRY_SECONDS
@@ -131,4 +137,7 @@ class Machine:
             client.send("PUT", "/v1/client/machine", body, TIMEOUT_SECONDS)
             self._reported = self.nodes
             self._reported_gpus = gpus
+        if (comfyui := self._comfyui) != self._reported_comfyui:
+            client.send("PUT", "/v1/client/machine", {"nodes": self.nodes, "comfyui": comfyui}, TIMEOUT_SECONDS)
+            self._reported_comfyui = comfyui
         return True

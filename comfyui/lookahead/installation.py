@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from .. import boundary
+from ..endpoint import state as endpoint_state
 from ..host import private_file, versions
 from ..host.running_prompt import CHILD_VARIABLE
 from ..sentences import capitalise
@@ -47,7 +48,7 @@ class Installation:
         try:
             from .driver import routes
             from .driver.hardware import memory
-            from .driver.planning import menus, remote_loras
+            from .driver.planning import menus, origins, remote_loras
 
             hooks = create_hooks(server)
             remote_loras.install()
@@ -55,6 +56,7 @@ class Installation:
             menus.Menus(hooks.dispatcher.follow_files).install(server)
             memory.free_on_request(server.prompt_queue)
             routes.serve(server, hooks.dispatcher)
+            endpoint_state.machine.describe_comfyui = origins.describe_comfyui
         except (ImportError, AttributeError) as error:  # ComfyUI would otherwise drop all nodes of the pack.
             log.warning("distorch: %s (%s)", UNKNOWN_COMFYUI, error)
             self.note = UNKNOWN_COMFYUI

@@ -47,6 +47,15 @@ class Report(unittest.TestCase):
         self.assertEqual(self.machine.nodes, ("den",))
         self.assertEqual(len(self.report(DEN)), 2)  # it may have been upgraded
 
+    def test_comfyui_is_reported_once(self) -> None:
+        self.machine.describe_comfyui = lambda: {"version": "0.50.0"}
+        self.client.get.return_value = {"nodes": [DEN]}
+        with mock.patch.object(machine.connection, "given", return_value=True):
+            self.machine.report_if_connected(lambda: self.client)
+        self.report(DEN)
+        bodies = [call.args[2] for call in self.client.send.call_args_list]
+        self.assertEqual(bodies, [{"nodes": ("den",)}, {"nodes": ("den",), "comfyui": {"version": "0.50.0"}}])
+
     def test_a_restarting_agent_stays_reported(self) -> None:
         self.assertEqual(self.report(ATTIC, DEN), [("den",)])
         self.assertEqual(self.report(ATTIC, absent="den"), [("den",)])

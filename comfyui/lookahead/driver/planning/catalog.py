@@ -205,6 +205,12 @@ def needs_consent(name: str, cls: Any, own_pack: str) -> bool:
     return not _find_prohibition(name, cls) and (pack != own_pack if pack else name in guest_schemas.CODE_CLASSES)
 
 
+def remove_code_classes() -> None:
+    """Unregisters ComfyUI's classes that run text as code. The consent to named packs does not cover them."""
+    for name in guest_schemas.CODE_CLASSES:
+        nodes.NODE_CLASS_MAPPINGS.pop(name, None)
+
+
 def passes_guest_rule(name: str, cls: Any) -> bool:
     """Returns whether a class is ComfyUI's own, and only computes as far as its schema shows.
 

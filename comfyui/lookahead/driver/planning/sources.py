@@ -49,7 +49,7 @@ def describe(follows_rule: bool, allows_all_nodes: bool) -> messages.Sources:
     accepted = sorted(catalog.list_guest_classes(follows_rule, allows_all_nodes))
     packs = {name: catalog.find_class_pack(nodes.NODE_CLASS_MAPPINGS[name]) for name in accepted}
     paths = {catalog.name_pack(path): path for path in catalog.list_packs()}
-    digests = {pack: _read(paths[pack], [""], (".py",)).digest for pack in paths.keys() & packs.values()}
+    digests = {pack: digest_pack(paths[pack]) for pack in paths.keys() & packs.values()}
     return {
         "comfyui": read_comfyui().digest,
         "version": str(getattr(sys.modules.get("comfyui_version"), "__version__", "")),
@@ -59,6 +59,11 @@ def describe(follows_rule: bool, allows_all_nodes: bool) -> messages.Sources:
         "follows_rule": follows_rule,
         "allows_all_nodes": allows_all_nodes,
     }
+
+
+def digest_pack(path: str) -> str:
+    """Returns the digest of a pack's Python files. The installer in cmd/internal/setup/pytorch computes the same."""
+    return _read(path, [""], (".py",)).digest
 
 
 def find_difference(own: messages.Sources, other: messages.Sources, classes: Collection[str] = ()) -> str:

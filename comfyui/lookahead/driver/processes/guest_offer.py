@@ -13,14 +13,21 @@ import os
 from .... import connection
 from ....host import private_file
 from ....setup import marker
+from ...core.options import Imports, Permissions
 from .. import settings
-from ..planning.catalog import Catalog
+from ..planning.catalog import Catalog, list_packs, name_pack
 from . import process
 
 log = logging.getLogger("distorch")
 
 # ComfyUI sets these before it imports PyTorch, but only if it runs as a program.
 VARIABLES = ("PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF", "CUBLAS_WORKSPACE_CONFIG")
+
+
+def write_with_all_packs() -> None:
+    """Describes distorch's own ComfyUI. Its owner has consented to each pack, so a guest imports all on any system."""
+    allowed = frozenset(name_pack(path).lower() for path in list_packs())
+    write(Catalog(Permissions(allowed=allowed), Imports()))
 
 
 def write(known: Catalog) -> None:

@@ -1,0 +1,34 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Starts distorch's own ComfyUI once, without a port, so that the pack describes it for guest children.
+
+Usage: python -I describe_guest.py MAIN [FLAGS], where MAIN is ComfyUI's main.py. Only the installer runs it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import os
+import runpy
+import sys
+
+STATE_MODULE = ".lookahead.state"
+
+
+def main() -> None:
+    sys.argv = [*sys.argv[1:], "--quick-test-for-ci"]  # With that flag, ComfyUI exits after it has imported its packs.
+    sys.path.insert(0, os.path.dirname(sys.argv[0]))
+    with contextlib.suppress(SystemExit):
+        runpy.run_path(sys.argv[0], run_name="__main__")
+    for name, state in list(sys.modules.items()):
+        # Without hooks, the pack has written why no guest can start.
+        if name.endswith(STATE_MODULE) and state.installation.hooks is not None:
+            importlib.import_module(".driver.processes.guest_offer", state.__package__).write_with_all_packs()
+    sys.stderr.flush()
+    os._exit(0)  # A pack's thread could keep the process alive.
+
+
+if __name__ == "__main__":
+    main()
