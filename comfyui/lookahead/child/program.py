@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from ..protocol import messages
 
 GUEST_FLAG = "--guest"
+ONLY_PACKS_FLAG = "--only-packs"  # After FILE, it narrows the consent to all installed nodes to those of node packs.
 PR_SET_PDEATHSIG = 1
 MAX_OOM_SCORE = 1000
 IMPORT_NICENESS = 4  # a higher one would starve the import on a busy PC
@@ -176,6 +177,7 @@ def start_worker(
     setup: messages.Setup, launch: Any, start_threads: Callable[[], None], sender: Any, is_guest: bool
 ) -> tuple[Any, messages.Ready]:
     """Returns the worker, and its first message."""
+    allows_only_packs = is_guest and ONLY_PACKS_FLAG in sys.argv  # ComfyUI's start replaces the arguments.
     confinement = load_confinement()
     kernel_cache = setup["kernel_cache"]
     exempt = confinement.ExemptFiles()
@@ -205,6 +207,8 @@ def start_worker(
     if setup["gpu_uuid"]:
         launch.verify_gpu(setup["gpu_uuid"])
     module = importlib.import_module(setup["package"] + ".child.worker")
+    if allows_only_packs:
+        importlib.import_module(setup["package"] + ".driver.planning.catalog").remove_code_classes()
     if job_thread is not None:
         job_thread.allow_models([])
         job_thread.is_confined &= not gaps
