@@ -37,6 +37,7 @@ var notRun = regexp.MustCompile(strings.Join([]string{
 	`^distorch (kubernetes|comfy wait)\b| --(comfy|coordinator) `,         // need another server
 	`^distorch comfy (submit|batches|queue|routes)\b`,                     // need a ComfyUI worker
 	`^distorch stream\b`,                 // TestStreamScripts runs these on a real cluster
+	`^distorch comfy guest\b`,            // needs an agent's data directory
 	`^distorch models convert\b`,         // needs PyTorch
 	`^distorch doctor($| -[^-]| --[^c])`, // probes this machine's ports
 }, "|"))

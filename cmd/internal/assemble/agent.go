@@ -103,6 +103,7 @@ func Calibrations(dataDir string) calibration.Dir {
 // node's identity.
 func (a Agent) Run(ctx context.Context) error {
 	awake.DisableThrottling(os.Getpid()) // An agent that setup or a service starts has no window.
+	a.Config = withOwnComfyUI(ctx, a.Config, a.Log)
 	var running atomic.Pointer[agent.Agent]
 	finish := func(ctx context.Context) {
 		if ag := running.Load(); ag != nil {

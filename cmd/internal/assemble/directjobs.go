@@ -4,13 +4,51 @@
 package assemble
 
 import (
+	"context"
+	"log/slog"
+	"maps"
 	"path/filepath"
 	"slices"
 
 	"github.com/distorch/distorch/agent"
 	"github.com/distorch/distorch/cmd/internal/config"
+	"github.com/distorch/distorch/cmd/internal/setup/pytorch"
+	"github.com/distorch/distorch/cmd/internal/setup/recipe"
 	"github.com/distorch/distorch/transport/identity"
 )
+
+// withOwnComfyUI installs the ComfyUI of agent.direct_jobs.comfyui if necessary, and returns a configuration whose
+// guest children use it. After a failure it returns cfg, so the agent runs without guest children.
+func withOwnComfyUI(ctx context.Context, cfg *config.Config, log *slog.Logger) *config.Config {
+	jobs := cfg.Agent.DirectJobs
+	if jobs.ComfyUI == "" {
+		return cfg
+	}
+	var installed pytorch.ComfyUI
+	wanted, err := recipe.Parse(jobs.ComfyUI, jobs.Packs)
+	if err == nil {
+		installed, err = pytorch.EnsureComfyUI(ctx, wanted, pytorch.ReportSteps(func(step string) {
+			log.Info("preparing the ComfyUI for direct jobs", "step", step)
+		}))
+	}
+	if err != nil {
+		log.Error("cannot install the ComfyUI for direct jobs; the next start of the agent tries again", "error", err)
+		return cfg
+	}
+	for _, sentence := range slices.Sorted(maps.Values(installed.Skipped)) {
+		log.Warn("direct jobs lack a node pack", "cause", sentence)
+	}
+	return useComfyUI(*cfg, installed)
+}
+
+// useComfyUI returns a configuration whose guest children run in distorch's own ComfyUI. That has only packs with the
+// owner's consent, so their nodes are allowed.
+func useComfyUI(cfg config.Config, installed pytorch.ComfyUI) *config.Config {
+	jobs := &cfg.Agent.DirectJobs
+	jobs.Command = installed.GuestCommand(!jobs.AllNodes)
+	jobs.AllNodes = jobs.AllNodes || installed.HasPacks()
+	return &cfg
+}
 
 // configureDirectJobs returns how the agent runs guest children.
 func configureDirectJobs(cfg *config.Config) agent.DirectJobs {

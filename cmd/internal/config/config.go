@@ -255,6 +255,12 @@ type DirectJobs struct {
 	// Program and arguments that start a guest child, which runs direct jobs with this PC's ComfyUI. In a
 	// variable, it may be a JSON array. If empty, none runs. `distorch setup` sets it on a sharing PC.
 	Command []string `mapstructure:"command"`
+	// Release of ComfyUI, such as 0.50.0, that runs direct jobs instead of `command`. If it is missing, the agent
+	// installs it with PyTorch in ~/distorch-python before it starts. "Install ComfyUI" sets it.
+	ComfyUI string `mapstructure:"comfyui"`
+	// Node packs for that ComfyUI, each as `https://HOST/OWNER/REPOSITORY@COMMIT` or as the Registry's
+	// `ID@VERSION#DIGEST`. Jobs may use their nodes. A pack can run any code here. "Add node packs" sets it.
+	Packs []string `mapstructure:"packs"`
 	// Names of the clients that may send direct jobs to this node. If empty, no client may. The button
 	// "Allow ComfyUI jobs" sets it.
 	Clients []string `mapstructure:"clients"`

@@ -15,6 +15,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/distorch/distorch/cmd/internal/setup/recipe"
 	"github.com/distorch/distorch/internal/base/edits"
 	"github.com/distorch/distorch/internal/kernels"
 )
@@ -106,6 +107,7 @@ func (c *Config) Validate() error {
 	a := &c.Agent
 	check("agent.name", nodeName(a.Name))
 	check("agent.comfy_worker", workerAddress(a.ComfyWorker))
+	a.DirectJobs.check(check)
 	check("agent.listen", listenAddress(a.Listen))
 	if a.Advertise != "" {
 		check("agent.advertise", dialAddress(a.Advertise))
@@ -341,4 +343,19 @@ func nodeName(s string) error {
 		return nil
 	}
 	return fmt.Errorf("%q: want 1 to 253 letters, digits, dots, dashes or underscores, beginning and ending with a letter or digit", s)
+}
+
+func (d DirectJobs) check(check func(key string, err error)) {
+	switch {
+	case d.ComfyUI == "" && len(d.Packs) > 0:
+		check("agent.direct_jobs.packs", errors.New("they go only into distorch's own ComfyUI; also set agent.direct_jobs.comfyui"))
+	case d.ComfyUI == "":
+	case len(d.Command) > 0:
+		check("agent.direct_jobs.comfyui", errors.New("agent.direct_jobs.command names another ComfyUI; remove one of them"))
+	case recipe.CheckVersion(d.ComfyUI) != nil:
+		check("agent.direct_jobs.comfyui", recipe.CheckVersion(d.ComfyUI))
+	default:
+		_, err := recipe.Parse(d.ComfyUI, d.Packs)
+		check("agent.direct_jobs.packs", err)
+	}
 }

@@ -13,6 +13,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/distorch/distorch/agent/catalog"
@@ -43,6 +44,9 @@ func (o Options) isConfigured(key string) bool {
 func (s *localSystem) specifyChild(ctx context.Context, stored storedState) childSpec {
 	spec := childSpec{role: stored.Role, comfyUI: stored.ComfyUI, allowsJobs: stored.JobConsent == flow.Allowed}
 	spec.allowsAllNodes = stored.allowsAllNodes()
+	if stored.RecipeID != "" && !s.choosesComfyUI() && pytorch.InspectComfyUI().ID() == stored.RecipeID {
+		spec.recipeID = stored.RecipeID
+	}
 	if info, err := os.Stat(s.programPath()); err == nil {
 		spec.build = info.ModTime().UnixNano()
 	}
@@ -55,6 +59,28 @@ func (s *localSystem) specifyChild(ctx context.Context, stored storedState) chil
 	return spec
 }
 
+// listJobSettings returns a sharing PC's settings for direct jobs. distorch's own ComfyUI precedes the owner's.
+func (s *localSystem) listJobSettings(spec childSpec) map[string]string {
+	settings := map[string]string{}
+	if own := pytorch.InspectComfyUI(); own.ID() == spec.recipeID {
+		settings[jobVersionKey], settings[jobPacksKey] = own.Version, strings.Join(own.ListPacks(), ",")
+	} else if !s.isConfigured(jobVersionKey) {
+		if !spec.comfyUI.canRunJobs() {
+			return nil
+		}
+		command, _ := json.Marshal(spec.comfyUI.GuestCommand) //nolint:errcheck // strings always encode
+		settings[jobCommandKey] = string(command)
+	}
+	if spec.allowsJobs {
+		settings[jobClientsKey] = clientName
+	}
+	// That consent names the paired PC, so it must not extend to clients that a setting names.
+	if spec.allowsAllNodes && !s.isConfigured(jobClientsKey) {
+		settings[allNodesKey] = "true"
+	}
+	return settings
+}
+
 // buildCommand returns the child's command. The user's settings take precedence over the manager's.
 func (s *localSystem) buildCommand(ctx context.Context, spec childSpec) *exec.Cmd {
 	args, settings := []string{"agent"}, map[string]string{"log.level": "warn"}
@@ -62,6 +88,8 @@ func (s *localSystem) buildCommand(ctx context.Context, spec childSpec) *exec.Cm
 	if spec.role == flow.First {
 		args = []string{"up"}
 		settings["agent.beside_client"] = "true"
+	} else {
+		maps.Copy(settings, s.listJobSettings(spec))
 	}
 	if spec.address != "" {
 		args = append(args, "--address", spec.address)
@@ -70,16 +98,6 @@ func (s *localSystem) buildCommand(ctx context.Context, spec childSpec) *exec.Cm
 		settings["agent.torch.python"], settings["models.path_files"] = c.Python, filepath.Join(s.folder(), modelPathsFile)
 		if u, err := url.Parse(c.URL); err == nil && spec.role == flow.Second {
 			settings["agent.auto_pause_comfy_port"] = u.Port()
-		}
-		if command, err := json.Marshal(c.GuestCommand); err == nil && c.canRunJobs() && spec.role == flow.Second {
-			settings["agent.direct_jobs.command"] = string(command)
-			if spec.allowsJobs {
-				settings[jobClientsKey] = clientName
-			}
-			// That consent names the paired PC, so it must not extend to clients that a setting names.
-			if spec.allowsAllNodes && !s.isConfigured(jobClientsKey) {
-				settings[allNodesKey] = "true"
-			}
 		}
 		dir := c.Dir
 		if (catalog.Folders{ComfyUI: dir}).Check() != nil {

@@ -155,12 +155,17 @@ func (s *localSystem) listNodes(ctx context.Context, role flow.Role) (list *pb.L
 	return list, creds.Self().Name, err
 }
 
-func readNodeRecords(ctx context.Context, dir identity.Dir, creds *identity.Credentials) (*pb.ListNodesResponse, error) {
+// openStore opens the cluster's state with a node's identity.
+func openStore(ctx context.Context, dir identity.Dir, creds *identity.Credentials) (*store.Store, error) {
 	cluster, err := dir.Cluster()
 	if err != nil {
 		return nil, err
 	}
-	st, err := store.Open(ctx, store.Config{Endpoints: cluster.Etcd, TLS: creds.ClientTLS(identity.ALPNControl, identity.Expect{Roles: []identity.Role{identity.RoleEtcd}})})
+	return store.Open(ctx, store.Config{Endpoints: cluster.Etcd, TLS: creds.ClientTLS(identity.ALPNControl, identity.Expect{Roles: []identity.Role{identity.RoleEtcd}})})
+}
+
+func readNodeRecords(ctx context.Context, dir identity.Dir, creds *identity.Credentials) (*pb.ListNodesResponse, error) {
+	st, err := openStore(ctx, dir, creds)
 	if err != nil {
 		return nil, err
 	}

@@ -133,7 +133,11 @@ func (s *localSystem) listCreated(ctx context.Context) (items []string) {
 		items = append(items, describeFiles("The program's copy and its settings", s.folder(), s.folder()))
 	}
 	if installed := pytorch.Inspect(); installed.IsOurs && exists(s.folder(), torchClaim) {
-		items = append(items, describeFiles("Python and PyTorch", installed.Dir, installed.Dir))
+		label := "Python and PyTorch"
+		if pytorch.InspectComfyUI().Version != "" {
+			label = "Python, PyTorch and distorch's own ComfyUI"
+		}
+		items = append(items, describeFiles(label, installed.Dir, installed.Dir))
 	}
 	if exists(s.folder(), loginClaim) {
 		items = append(items, "The login entry "+autostart.Location())

@@ -18,6 +18,8 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/pairing"
 	"github.com/distorch/distorch/cmd/internal/setup/flow"
+	"github.com/distorch/distorch/cmd/internal/setup/pytorch"
+	"github.com/distorch/distorch/cmd/internal/setup/recipe"
 	"github.com/distorch/distorch/cmd/internal/setup/screen"
 	"github.com/distorch/distorch/internal/base/network"
 	"github.com/distorch/distorch/test/support/memnet"
@@ -42,6 +44,9 @@ type fakeState struct {
 	clusterID          string
 	allowsAllNodes     bool // the same
 	hasJobSetting      bool
+
+	comfyUIs survey
+	recipeID string // of the latest child
 
 	isFrozen       bool // the child does not answer at all
 	isUnregistered bool // the child answers only its health endpoint
@@ -151,6 +156,27 @@ func (p *fakePC) installTorch(context.Context, func(screen.Progress)) error {
 	return p.try(func(s *fakeState) { s.torchPlan = nil })
 }
 
+func (p *fakePC) surveyComfyUIs(context.Context, *ComfyUI) (survey, error) {
+	return p.get().comfyUIs, nil
+}
+
+func (p *fakePC) planComfyUI(context.Context) ([]string, error) { return p.get().torchPlan, nil }
+
+func (p *fakePC) installComfyUI(_ context.Context, r recipe.Recipe, _ func(screen.Progress)) error {
+	return p.try(func(s *fakeState) { s.torchPlan, s.comfyUIs.own = nil, pytorch.ComfyUI{Recipe: r} })
+}
+
+func (p *fakePC) deleteOldComfyUIs() {
+	if p.get().children > 0 {
+		p.t.Error("a ComfyUI is deleted while the child runs")
+	}
+}
+
+func (p *fakePC) deleteComfyUI() error {
+	p.deleteOldComfyUIs()
+	return p.try(func(s *fakeState) { s.comfyUIs.own = pytorch.ComfyUI{} })
+}
+
 func (p *fakePC) deleteCreated(context.Context) ([]string, error) {
 	return nil, p.try(func(*fakeState) {
 		os.Remove(p.folder + "/" + relayFile)
@@ -164,7 +190,7 @@ func (p *fakePC) specifyChild(_ context.Context, s storedState) childSpec {
 		return childSpec{role: s.Role, comfyUI: s.ComfyUI, address: loopbackAddress}
 	}
 	return childSpec{role: s.Role, comfyUI: s.ComfyUI, address: p.get().address, allowsJobs: s.JobConsent == flow.Allowed,
-		allowsAllNodes: s.allowsAllNodes()}
+		allowsAllNodes: s.allowsAllNodes(), recipeID: s.RecipeID}
 }
 
 func (p *fakePC) runChild(ctx context.Context, spec childSpec) childExit {
@@ -176,6 +202,7 @@ func (p *fakePC) runChild(ctx context.Context, spec childSpec) childExit {
 	}
 	p.set(func(s *fakeState) { s.isOnLoopback = spec.address == loopbackAddress })
 	p.set(func(s *fakeState) { s.allowsJobs, s.allowsAllNodes = spec.allowsJobs, spec.allowsAllNodes })
+	p.set(func(s *fakeState) { s.recipeID = spec.recipeID })
 	<-ctx.Done()
 	p.set(func(s *fakeState) { s.children-- })
 	return childExit{}

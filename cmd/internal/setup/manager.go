@@ -15,6 +15,7 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/pairing"
 	"github.com/distorch/distorch/cmd/internal/setup/flow"
+	"github.com/distorch/distorch/cmd/internal/setup/recipe"
 	"github.com/distorch/distorch/cmd/internal/setup/screen"
 )
 
@@ -54,6 +55,8 @@ type manager struct {
 	comfyUIs  []*ComfyUI // in the order of their first requests. Closed ones stay, because their models may be in use.
 	operation *job
 	answer    chan bool // for the digits on the screen
+	survey    survey
+	proposed  recipe.Recipe // of the latest consent screen
 }
 
 // job is a cancellable goroutine.
@@ -144,7 +147,8 @@ func (m *manager) describe(isPage bool) screen.Screen {
 	f.Role, f.Inviter, f.HasPeers, f.HasComfyUI = s.Role, s.Inviter, s.HasPeers, s.ComfyUI != nil
 	f.IsPage, f.IsPaused, f.StartsAtLogin = isPage, m.system.isPaused(), m.system.startsAtLogin()
 	f.IsSinglePC = s.listensOnLoopback()
-	f.CanRunJobs = s.ComfyUI.canRunJobs() && !m.system.hasJobSetting()
+	f.OwnComfyUI = m.survey.compare(s)
+	f.CanRunJobs = (s.ComfyUI.canRunJobs() || f.OwnComfyUI.Version != "") && !m.system.hasJobSetting()
 	f.JobConsent, f.AllowsAllNodes = s.JobConsent, s.allowsAllNodes()
 	if isAllowed, isSet := m.system.readAllNodesSetting(); isSet {
 		f.AllowsAllNodes, f.HasAllNodesSetting = isAllowed, true
@@ -217,6 +221,8 @@ func (m *manager) act(request Request) error {
 		m.startRemedy(id, argument)
 	case flow.InstallTorch:
 		m.begin(flow.Installing, id, m.installTorch, m.runRole)
+	case flow.ReviewComfyUI, flow.ReviewPacks, flow.InstallComfyUI, flow.DeleteComfyUI:
+		m.startComfyUIAction(id, request.Action)
 	case flow.RemovePC:
 		m.begin(flow.AskingToRemovePC, request.Action)
 		m.facts.Dialog.Peer = argument

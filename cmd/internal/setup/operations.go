@@ -21,7 +21,7 @@ func (m *manager) runRole(ctx context.Context) error {
 			return err
 		}
 		if items != nil {
-			m.show(ctx, flow.Dialog{Step: flow.AskingToInstall, Items: items})
+			m.askToInstallTorch(ctx, items)
 			return nil
 		}
 	}
@@ -49,7 +49,10 @@ func (m *manager) leave(ctx context.Context) error {
 	if _, err := m.system.leave(ctx); err != nil {
 		return err
 	}
-	return m.store(func(s *storedState) { *s = storedState{Pairings: s.Pairings, ComfyUI: s.ComfyUI} })
+	return m.store(func(s *storedState) {
+		*s = storedState{Pairings: s.Pairings, ComfyUI: s.ComfyUI}
+		m.survey = survey{}
+	})
 }
 
 func (m *manager) installTorch(ctx context.Context) error {

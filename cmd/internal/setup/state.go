@@ -53,7 +53,9 @@ type storedState struct {
 	JobConsent flow.Consent `json:"job_consent,omitempty"`
 	// AllowsAllNodes is the separate consent to all installed nodes. It ends with JobConsent.
 	AllowsAllNodes bool `json:"allows_all_nodes,omitempty"`
-	// ConsentCluster is the id of the cluster that has both answers. An earlier release did not store it.
+	// RecipeID is the consent to distorch's own ComfyUI and its packs. It ends with the pairing.
+	RecipeID string `json:"recipe_id,omitempty"`
+	// ConsentCluster is the id of the cluster that has these answers. An earlier release did not store it.
 	ConsentCluster string `json:"consent_cluster,omitempty"`
 	// isInviting is true while a single PC waits for another one. It is not saved, so a restart closes the network.
 	isInviting bool
@@ -67,7 +69,7 @@ func (s *storedState) keepConsentOnlyFor(cluster string) {
 		return
 	}
 	if s.ConsentCluster != "" && s.ConsentCluster != cluster {
-		s.JobConsent, s.AllowsAllNodes = "", false
+		s.JobConsent, s.AllowsAllNodes, s.RecipeID = "", false, ""
 	}
 	s.ConsentCluster = cluster
 }

@@ -31,6 +31,8 @@ type childSpec struct {
 	allowsJobs bool
 	// allowsAllNodes is true if those jobs may have the nodes of all installed packs.
 	allowsAllNodes bool
+	// recipeID names the recipe of distorch's own ComfyUI if jobs use it, and is otherwise empty.
+	recipeID string
 }
 
 // childExit describes why a child has ended.
@@ -65,6 +67,9 @@ func (m *manager) stopSupervisor(ctx context.Context) error {
 func (m *manager) supervise(ctx context.Context) {
 	if stored, _ := m.snapshot(); !stored.listensOnLoopback() { // Windows Firewall does not filter loopback.
 		defer m.startJob(ctx, m.watchFirewall).stop()
+	}
+	if stored, _ := m.snapshot(); stored.Role == flow.Second {
+		defer m.startJob(ctx, m.watchComfyUIs).stop()
 	}
 	defer m.startJob(ctx, m.watchOwner).stop()
 	retry := backoff.Retry{First: time.Second, Max: time.Minute}

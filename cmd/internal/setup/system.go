@@ -18,6 +18,7 @@ import (
 	"github.com/distorch/distorch/cmd/internal/setup/autostart"
 	"github.com/distorch/distorch/cmd/internal/setup/flow"
 	"github.com/distorch/distorch/cmd/internal/setup/pytorch"
+	"github.com/distorch/distorch/cmd/internal/setup/recipe"
 	"github.com/distorch/distorch/cmd/internal/setup/screen"
 	"github.com/distorch/distorch/internal/base/pausefile"
 	"github.com/distorch/distorch/transport/identity"
@@ -69,6 +70,14 @@ type system interface {
 	// planTorch describes the installation that installTorch performs. It returns nil if none is needed.
 	planTorch(context.Context) ([]string, error)
 	installTorch(context.Context, func(screen.Progress)) error
+	// surveyComfyUIs returns an error with an otherwise valid survey if the first PC's report cannot be used.
+	surveyComfyUIs(ctx context.Context, owners *ComfyUI) (survey, error)
+	// planComfyUI describes what installComfyUI needs besides its recipe. planTorch can take its place.
+	planComfyUI(context.Context) ([]string, error)
+	installComfyUI(context.Context, recipe.Recipe, func(screen.Progress)) error
+	// deleteOldComfyUIs and deleteComfyUI delete only distorch's own. The child must be stopped.
+	deleteOldComfyUIs()
+	deleteComfyUI() error
 	// checkFirewall also returns this PC's network if its Public profile keeps other PCs out, and otherwise nil.
 	checkFirewall(context.Context) ([]screen.Problem, *flow.Network)
 	// allowFirewall also makes the network with the id private, unless the id is empty.

@@ -34,13 +34,18 @@ func (s *localSystem) planTorch(ctx context.Context) (_ []string, err error) {
 		list, _, err := s.listNodes(ctx, flow.Second)
 		return list, err
 	})
-	if err != nil {
-		s.Log.Warn("cannot read the other machines' version of PyTorch; choosing the newest", "error", err)
-	}
-	if s.torchPlan, err = pytorch.NewPlan(inventory, pytorch.Versions{Torch: findTorchVersion(nodes), Kitchen: findKitchenVersion(nodes)}); err != nil {
+	if s.torchPlan, err = s.choosePlan(inventory, nodes, err); err != nil {
 		return nil, err
 	}
 	return s.torchPlan.Items(), nil
+}
+
+// choosePlan prefers the versions of the listed nodes. listErr is the error of that listing.
+func (o Options) choosePlan(inventory device.Inventory, nodes *pb.ListNodesResponse, listErr error) (pytorch.Plan, error) {
+	if listErr != nil {
+		o.Log.Warn("cannot read the other machines' version of PyTorch; choosing the newest", "error", listErr)
+	}
+	return pytorch.NewPlan(inventory, pytorch.Versions{Torch: findTorchVersion(nodes), Kitchen: findKitchenVersion(nodes)})
 }
 
 // firstNodeTimeout covers the first start of the inviting PC's agent, which begins with the invitation.

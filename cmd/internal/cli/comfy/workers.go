@@ -70,7 +70,7 @@ distorch comfy add http://192.168.1.20:8188
 # Run a workflow with 100 seeds on the workers.
 distorch comfy submit workflow.json --seeds 1..100 --out images`,
 	})
-	root.AddCommand(newComfyAdd(env), newComfyList(env), newComfyRemove(env), newComfyQueue(env), newComfyRoutes(env), newComfyInstall(env), newComfyWait(), newComfySubmit(env), newComfyBatches(env))
+	root.AddCommand(newComfyAdd(env), newComfyList(env), newComfyRemove(env), newComfyQueue(env), newComfyRoutes(env), newComfyInstall(env), newComfyGuest(env), newComfyWait(), newComfySubmit(env), newComfyBatches(env))
 	return root
 }
 

@@ -5,6 +5,7 @@ package flow
 
 import (
 	"slices"
+	"strings"
 
 	"github.com/distorch/distorch/cmd/internal/setup/screen"
 )
@@ -68,7 +69,9 @@ func describeStep(f Facts) screen.Screen {
 		return newScreen(screen.Consent, "Remove "+d.Peer+"?", "It loses its access to your PCs until you pair it again. Its files stay there, including its copies of your models.",
 			dangerButton(ConfirmRemovePC+":"+d.Peer, "Remove "+d.Peer), cancelButton)
 	case AskingToInstall, Installing:
-		return describeInstallation(d)
+		return describeInstallation(f)
+	case AskingForComfyUI:
+		return describeProposal(f)
 	case AskingToDeleteCopies, ChangingCopies:
 		return describeCopiesDialog(f)
 	case Failed:
@@ -157,13 +160,22 @@ func describeMembership(f Facts) screen.Screen {
 	return newScreen(screen.Consent, "This PC already belongs to a cluster", text+" Your model files are kept.", primaryButton(KeepCluster, "Keep using it"), leave, cancelButton)
 }
 
-func describeInstallation(d Dialog) screen.Screen {
+func describeInstallation(f Facts) screen.Screen {
+	d := f.Dialog
 	if d.Step == Installing {
 		s := newScreen(screen.Installing, "Installing PyTorch", "You can cancel and continue later.", cancelButton)
+		if strings.HasPrefix(d.Action, InstallComfyUI) {
+			s.Title = "Installing ComfyUI"
+		}
 		s.Progress = &d.Progress
 		return s
 	}
 	s := newScreen(screen.Consent, "This PC needs PyTorch", "The PCs are paired. To run models here, distorch downloads and installs:", primaryButton(InstallTorch, "Install PyTorch"), removeButton)
+	if id := d.Proposal.RecipeID; id != "" {
+		s = newScreen(screen.Consent, "This PC needs ComfyUI", "The PCs are paired. "+describeJobs(f)+
+			` "Install PyTorch" omits ComfyUI and its jobs. To run models here, distorch downloads and installs:`,
+			primaryButton(InstallComfyUI+":"+id, installComfyUILabel), button(InstallTorch, "Install PyTorch"), removeButton)
+	}
 	s.Items = d.Items
 	return s
 }
@@ -171,7 +183,7 @@ func describeInstallation(d Dialog) screen.Screen {
 func describeFailure(f Facts) screen.Screen {
 	d := f.Dialog
 	s := newScreen(screen.Failed, "Setup has stopped", d.Error, primaryButton(d.Action, "Try again"), cancelButton)
-	switch d.Action {
+	switch id, _, _ := strings.Cut(d.Action, ":"); id {
 	case AddPC:
 		s.Title = "Pairing has not finished"
 	case Remove:
@@ -180,6 +192,8 @@ func describeFailure(f Facts) screen.Screen {
 		s.Title = "The change of the copies has failed"
 	case InstallTorch:
 		s.Title = "PyTorch is not installed"
+	case InstallComfyUI, ReviewComfyUI, ReviewPacks:
+		s.Title = "The installation has not finished"
 	case Retry:
 		s.Actions[1] = removeButton // cancelling would repeat the failed step
 	}

@@ -3,11 +3,7 @@
 
 package flow
 
-import (
-	"cmp"
-
-	"github.com/distorch/distorch/cmd/internal/setup/screen"
-)
+import "github.com/distorch/distorch/cmd/internal/setup/screen"
 
 // Consent is the owner's answer to the question about direct jobs. It is empty until the owner has answered.
 type Consent string
@@ -24,18 +20,26 @@ const (
 	allNodesWarning    = "Anyone who can use the other PC's ComfyUI may be able to run any code here, and read your files."
 )
 
+// describeJobs returns what the consent to direct jobs allows.
+func describeJobs(f Facts) string {
+	return "With ComfyUI jobs, " + nameFirstPC(f) + " may run ComfyUI's own nodes on this PC, " +
+		"which then computes as ComfyUI does. It can list and load the model files in this PC's shared folders, " +
+		"including pickle files such as .ckpt."
+}
+
 // offerDirectJobs adds the question about direct jobs to a sharing PC's screen, or a checkbox once it is answered.
 func offerDirectJobs(s screen.Screen, f Facts) screen.Screen {
 	if !f.CanRunJobs {
 		return s
 	}
-	s.Text += " With ComfyUI jobs, " + cmp.Or(f.Inviter, "your other PC") + " may run ComfyUI's own nodes on this PC, " +
-		"which then computes as ComfyUI does. It can list and load the model files in this PC's shared folders, " +
-		"including pickle files such as .ckpt."
-	if !f.AllowsAllNodes {
-		s.Text += " It gets no access to this PC's images, workflows or history."
-	} else if f.HasAllNodesSetting {
+	s.Text += " " + describeJobs(f)
+	switch {
+	case f.AllowsAllNodes && f.HasAllNodesSetting:
 		s.Text += " Your setting agent.direct_jobs.all_nodes adds your node packs and compilers. " + allNodesWarning
+	case f.OwnComfyUI.HasPacks:
+		s.Text += " It may also use the node packs that you have added, which can run any code."
+	case !f.AllowsAllNodes:
+		s.Text += " It gets no access to this PC's images, workflows or history."
 	}
 	if f.JobConsent == "" {
 		s.Actions = append([]screen.Action{primaryButton(AllowJobs, allowJobsLabel), button(DeclineJobs, "Not now")},

@@ -68,6 +68,7 @@ const (
 	AskingToLeave         // the PC's present cluster
 	AskingToRemovePC      // the PC named by Dialog.Peer
 	AskingToInstall
+	AskingForComfyUI
 	Installing
 	Listing // the files to remove
 	AskingToRemove
@@ -84,7 +85,7 @@ type Inviter struct{ Name, Address string }
 // Dialog is the state of the current operation.
 type Dialog struct {
 	Step Step
-	// Action is the id that started the operation, for AskingToLeave and Failed.
+	// Action is the id that started the operation, for AskingToLeave, Installing and Failed.
 	Action string
 	// Error is the cause of Failed, or of the last failed attempt.
 	Error                   string
@@ -93,7 +94,8 @@ type Dialog struct {
 	Inviters                []Inviter
 	Items                   []string
 	Progress                screen.Progress
-	IsCoordinator           bool // for AskingToLeave
+	Proposal                Proposal // for AskingToInstall and AskingForComfyUI
+	IsCoordinator           bool     // for AskingToLeave
 }
 
 // Node is a PC of the cluster.
@@ -170,4 +172,6 @@ type Facts struct {
 	AllowsAllNodes bool
 	// HasAllNodesSetting is true if that value is a setting of the user, which the screen cannot change.
 	HasAllNodesSetting bool
+
+	OwnComfyUI OwnComfyUI
 }

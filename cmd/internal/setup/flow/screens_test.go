@@ -126,6 +126,14 @@ var secondPCExamples = map[string]example{
 	"connecting":    withDialog(Dialog{Step: Connecting, Peer: "den"}),
 	"digits":        withDialog(Dialog{Step: Comparing, Peer: "den", AttemptID: "1", Digits: "042 917"}),
 	"needs-pytorch": withDialog(Dialog{Step: AskingToInstall, Items: []string{"Python 3.12", "PyTorch 2.9.1 (3.2 GB)"}}),
+	"needs-comfyui": withDialog(Dialog{
+		Step: AskingToInstall, Items: []string{"ComfyUI 0.50.0", "PyTorch 2.9.1 (3.2 GB)"}, Proposal: Proposal{RecipeID: "1"},
+	}),
+	"lacks-comfyui": func(f *Facts) { f.OwnComfyUI = OwnComfyUI{IsOutdated: true, LacksPacks: true} },
+	"asks-packs": withDialog(Dialog{
+		Step: AskingForComfyUI, Items: []string{"The node pack https://example.com/a/b, commit " + strings.Repeat("f", 40)},
+		Proposal: Proposal{RecipeID: "1", PackWarning: "A node pack can run any code.", Warnings: []string{longError}},
+	}),
 	"installing": withDialog(Dialog{
 		Step: Installing, Progress: screen.Progress{Done: 1, Total: 4, Text: "Downloading PyTorch: 0.8 GB of 3.2 GB"},
 	}),

@@ -36,7 +36,7 @@ func describeStatus(f Facts) (s screen.Screen) {
 	case f.Role == First:
 		s = explainAbsences(addNodes(describeFirst(f), f), f)
 	default:
-		s = offerDirectJobs(addNodes(describeSecond(f), f), f)
+		s = offerOwnComfyUI(offerDirectJobs(addNodes(describeSecond(f), f), f), f)
 	}
 	if f.Role == First && isAlone(f) {
 		s.Actions = append(s.Actions, button(ShareGPU, "Share this GPU instead"))

@@ -23,6 +23,17 @@ import (
 
 const progressInterval = 250 * time.Millisecond
 
+// ReportSteps returns a receiver of progress that calls report once for each step, as a log needs it.
+func ReportSteps(report func(step string)) func(screen.Progress) {
+	var previous string
+	return func(p screen.Progress) {
+		if step, _, _ := strings.Cut(p.Text, ":"); step != previous {
+			report(step)
+			previous = step
+		}
+	}
+}
+
 // wheel is one file of a Python package.
 type wheel struct {
 	url    string

@@ -65,7 +65,7 @@ func (p Plan) prepareFolder() error {
 	if err := checkOwnership(p.dir); err != nil {
 		return err
 	}
-	for _, name := range []string{completeFile, cacheDir, "lib", "Lib"} {
+	for _, name := range []string{completeFile, comfyUIFile, comfyUIDir, cacheDir, "lib", "Lib"} {
 		if err := os.RemoveAll(p.path(name)); err != nil {
 			return fmt.Errorf("cannot replace the earlier installation: %w. Close the programs that use it", err)
 		}

@@ -2,11 +2,12 @@
 // SPDX-License-Identifier: Apache-2.0
 
 // Package pytorch installs Python, PyTorch and comfy-kitchen into ~/distorch-python, where agents find them.
+// It also installs distorch's own ComfyUI with node packs there, for a PC's guest children.
 //
 // A pinned uv provides Python, resolves the packages and unpacks them. agent/fetch downloads the wheels
 // in between, because it reports bytes and resumes within a file. One wheel can have 3 GB.
 //
-// The setup manager imports it. It must not import the manager.
+// The setup manager, the agent's assembly and the commands import it. It must not import them.
 package pytorch
 
 import (
@@ -21,16 +22,9 @@ import (
 )
 
 // Install blocks until PyTorch works, an error occurs or ctx ends. A later call resumes the downloads.
-// It calls report on the caller's goroutine. Calls must not overlap.
+// It calls report on the caller's goroutine.
 func (p Plan) Install(ctx context.Context, report func(screen.Progress)) error {
-	switch err := p.install(ctx, report); {
-	case err == nil:
-		return nil
-	case ctx.Err() != nil:
-		return ctx.Err()
-	default:
-		return p.explainFullDisk(err)
-	}
+	return p.runLocked(ctx, func() error { return p.install(ctx, report) })
 }
 
 func (p Plan) install(ctx context.Context, report func(screen.Progress)) error {
@@ -53,7 +47,7 @@ func (p Plan) install(ctx context.Context, report func(screen.Progress)) error {
 		return err
 	}
 	report(screen.Progress{Text: "Unpacking PyTorch"})
-	if err := p.unpackPackages(ctx, locked); err != nil {
+	if err := p.unpackPackages(ctx, locked, p.dir); err != nil {
 		return err
 	}
 	report(screen.Progress{Text: "Testing PyTorch"})
@@ -63,7 +57,9 @@ func (p Plan) install(ctx context.Context, report func(screen.Progress)) error {
 	if err := wholefile.Bytes(p.path(completeFile), 0o644, []byte(locked.requirements)); err != nil {
 		return err
 	}
-	_ = os.RemoveAll(p.path(scratchDir)) // leftovers only take space, and are removed with the environment
+	for _, w := range locked.wheels {
+		_ = os.Remove(p.wheelPath(w)) // ComfyUI may need the space, and runLocked deletes any rest
+	}
 	return nil
 }
 

@@ -21,6 +21,23 @@ type lock struct {
 	requirements string  // exact versions and checksums, in pip's format
 }
 
+// without returns the packages that the requirements of another lock do not have in the same version.
+func (l lock) without(installed string) (rest lock) {
+	var kept strings.Builder
+	for line := range strings.Lines(l.requirements) {
+		if pin, _, _ := strings.Cut(line, " "); !strings.Contains("\n"+installed, "\n"+pin+" ") {
+			kept.WriteString(line)
+		}
+	}
+	rest.requirements = kept.String()
+	for _, w := range l.wheels {
+		if strings.Contains(rest.requirements, w.sha256) {
+			rest.wheels = append(rest.wheels, w)
+		}
+	}
+	return rest
+}
+
 // parseLock reads a pylock.toml (PEP 751) whose paths are relative to dir. It refuses a wheel that cannot be verified.
 func parseLock(content []byte, dir string) (lock, error) {
 	var file struct {

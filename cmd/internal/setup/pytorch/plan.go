@@ -5,8 +5,11 @@ package pytorch
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"fmt"
+	"io"
+	"os/exec"
 	"regexp"
 	"runtime"
 	"slices"
@@ -50,6 +53,11 @@ type Plan struct {
 	uv         wheel
 	candidates []candidate // best first
 	readSpace  func(dir string) (free, total int64, err error)
+	usesCPU    bool
+
+	// Tests replace the downloads of archives, and the programs. Nil means the real ones.
+	open    func(ctx context.Context, url string) (io.ReadCloser, error)
+	execute func(*exec.Cmd) ([]byte, error)
 }
 
 // NewPlan chooses PyTorch for this PC's GPU. It prefers another PC's versions, because PyTorch's version
@@ -88,7 +96,10 @@ func choosePlan(dir, platform string, inventory device.Inventory, preferred Vers
 	case gpu.Vendor == "":
 		hardware = "the CPU, because no supported GPU was found"
 	}
-	return Plan{dir: dir, hardware: hardware, uv: uv, candidates: listCandidates(target, preferred), readSpace: diskspace.Read}, nil
+	return Plan{
+		dir: dir, hardware: hardware, uv: uv, candidates: listCandidates(target, preferred), readSpace: diskspace.Read,
+		usesCPU: gpu.Vendor == "" && system != "darwin",
+	}, nil
 }
 
 // chooseGPU returns the discrete GPU with the most memory, or the zero GPU. One PyTorch supports only one vendor.

@@ -30,7 +30,7 @@ func (e *diskFullError) Error() string {
 	if e.missing > 0 {
 		amount = "at least " + formatBytes(e.missing)
 	}
-	return fmt.Sprintf("the disk of %s is too full for PyTorch. Free %s there, and try again. Downloads are kept", e.dir, amount)
+	return fmt.Sprintf("the disk of %s is too full for the installation. Free %s there, and try again. Downloads are kept", e.dir, amount)
 }
 
 func formatBytes(n int64) string { return bytesize.Decimal(n, 999.95, bytesize.Tera) }
@@ -43,10 +43,15 @@ func (p Plan) requireSpace(bytes int64) error {
 	return nil
 }
 
+func isDiskFull(err error) bool {
+	_, isExplained := errors.AsType[*diskFullError](err)
+	return isExplained || oserror.Is(err, syscall.ENOSPC, syscall.EDQUOT)
+}
+
 // explainFullDisk replaces an error that a full disk has caused. uv has no exit code for that cause, so
 // the free space decides too.
 func (p Plan) explainFullDisk(err error) error {
-	if _, isExplained := errors.AsType[*diskFullError](err); !isExplained && (oserror.Is(err, syscall.ENOSPC, syscall.EDQUOT) || p.requireSpace(0) != nil) {
+	if _, isExplained := errors.AsType[*diskFullError](err); !isExplained && (isDiskFull(err) || p.requireSpace(0) != nil) {
 		return &diskFullError{dir: p.dir}
 	}
 	return err

@@ -80,27 +80,46 @@ func (p Plan) createEnvironment(ctx context.Context) error {
 	return nil
 }
 
+// errUnsatisfiable is the cause of an error for requirements without a solution.
+var errUnsatisfiable = errors.New("no solution")
+
+// resolve returns the packages for requirements. Source distributions are excluded, because resolving them runs
+// their code.
+func (p Plan) resolve(ctx context.Context, requirements, backend string) (lock, error) {
+	args := []string{"pip", "compile", "-", "--python", pyinstall.VenvPython(p.dir), "--format", "pylock.toml", "--only-binary", ":all:"}
+	if backend != "" {
+		args = append(args, "--torch-backend", backend)
+	}
+	out, err := p.runProgram(ctx, requirements, p.uvPath(), args...)
+	if err == nil {
+		return parseLock(out, p.dir)
+	}
+	exit, hasExited := errors.AsType[exitError](err)
+	if hasExited && (exit.ExitCode() == exitUnsatisfiable || strings.Contains(err.Error(), "parse requirement")) {
+		return lock{}, fmt.Errorf("%w: %w", errUnsatisfiable, err)
+	}
+	return lock{}, fmt.Errorf("cannot read the package index. Check the internet connection, and try again. Cause: %w", err)
+}
+
+// exitError is the error of a program that has started and failed.
+type exitError interface {
+	error
+	ExitCode() int
+}
+
 // resolvePackages returns the packages of the first candidate that exists. A network error ends the search,
-// so that it cannot change the version. Source distributions are excluded, because resolving them runs their code.
-func (p Plan) resolvePackages(ctx context.Context) (_ lock, err error) {
+// so that it cannot change the version.
+func (p Plan) resolvePackages(ctx context.Context) (locked lock, err error) {
 	for _, c := range p.candidates {
-		args := []string{"pip", "compile", "-", "--python", pyinstall.VenvPython(p.dir), "--format", "pylock.toml", "--only-binary", ":all:"}
-		if c.backend != "" {
-			args = append(args, "--torch-backend", c.backend)
-		}
-		var out []byte
-		if out, err = p.runProgram(ctx, c.requirements(), p.uvPath(), args...); err == nil {
-			return parseLock(out, p.dir)
-		}
-		if exit, ok := errors.AsType[*exec.ExitError](err); !ok || exit.ExitCode() != exitUnsatisfiable {
-			return lock{}, fmt.Errorf("cannot read the package index. Check the internet connection, and try again. Cause: %w", err)
+		if locked, err = p.resolve(ctx, c.requirements(), c.backend); !errors.Is(err, errUnsatisfiable) {
+			return locked, err
 		}
 	}
 	return lock{}, fmt.Errorf("the package index has no PyTorch for this PC. Install ComfyUI on this PC instead, which brings its own. Cause: %w", err)
 }
 
-// unpackPackages installs the downloaded wheels. Hard links from uv's cache avoid a second copy.
-func (p Plan) unpackPackages(ctx context.Context, locked lock) error {
+// unpackPackages installs the downloaded wheels into a virtual environment. Hard links from uv's cache avoid a second copy.
+func (p Plan) unpackPackages(ctx context.Context, locked lock, venv string) error {
 	size, err := p.measureUnpacked(locked.wheels)
 	if err != nil {
 		return err
@@ -108,9 +127,9 @@ func (p Plan) unpackPackages(ctx context.Context, locked lock) error {
 	if err := p.requireSpace(size); err != nil {
 		return err
 	}
-	if _, err := p.runProgram(ctx, locked.requirements, p.uvPath(), "pip", "install", "-r", "-", "--python", pyinstall.VenvPython(p.dir),
+	if _, err := p.runProgram(ctx, locked.requirements, p.uvPath(), "pip", "install", "-r", "-", "--python", pyinstall.VenvPython(venv),
 		"--no-index", "--find-links", wheelDir, "--no-deps", "--require-hashes", "--link-mode", "hardlink"); err != nil {
-		return fmt.Errorf("cannot unpack PyTorch. Try again, and delete %s first if this repeats. Cause: %w", p.dir, err)
+		return fmt.Errorf("cannot unpack the packages. Try again, and delete %s first if this repeats. Cause: %w", p.dir, err)
 	}
 	return nil
 }
@@ -121,10 +140,13 @@ func (p Plan) runProgram(ctx context.Context, input, program string, args ...str
 	cmd.Dir, cmd.Stdin, cmd.WaitDelay = p.dir, strings.NewReader(input), 5*time.Second
 	cmd.Env = slices.DeleteFunc(cmd.Environ(), func(entry string) bool {
 		name, _, _ := strings.Cut(strings.ToUpper(entry), "=")
-		return strings.HasPrefix(name, "UV_") && !slices.Contains(passedVariables, name)
+		return strings.HasPrefix(name, "UV_") && !slices.Contains(passedVariables, name) || strings.HasPrefix(name, "DISTORCH_")
 	})
 	cmd.Env = append(cmd.Env, "UV_NO_CONFIG=1", "UV_SYSTEM_CERTS=1", "NO_COLOR=1",
 		"UV_CACHE_DIR="+p.path(cacheDir), "UV_PYTHON_INSTALL_DIR="+p.path(pythonDir))
+	if p.execute != nil {
+		return p.execute(cmd)
+	}
 	out, err := cmd.Output()
 	if exit, ok := errors.AsType[*exec.ExitError](err); ok {
 		words := strings.Fields(string(exit.Stderr))

@@ -1,0 +1,107 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package comfy
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/distorch/distorch/cmd/internal/cli/cmdutil"
+	"github.com/distorch/distorch/cmd/internal/output"
+	"github.com/distorch/distorch/cmd/internal/setup"
+	"github.com/distorch/distorch/cmd/internal/setup/pytorch"
+	"github.com/distorch/distorch/cmd/internal/setup/recipe"
+)
+
+func newComfyGuest(env *cmdutil.Env) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "guest [CLIENT]",
+		Short: "Install a client's version of ComfyUI here, to run its jobs",
+		Long: `Run it on a machine with an agent, as the agent's user. It lists the version of ComfyUI
+that CLIENT has reported, and prints the settings with which the agent runs that
+client's jobs. CLIENT is the name of its token. The default is that of a PC that was
+paired in ComfyUI's tab.
+
+It installs only with --yes, into ~/distorch-python, and never changes a ComfyUI of
+yours. Add the settings to the agent's configuration, and restart the agent. An agent
+with these settings also installs what is missing by itself.
+
+With --packs it includes the client's node packs, from their public sources. A node
+pack can run any code on this machine.`,
+		Example: `# List what the client studio needs, with its node packs.
+distorch comfy guest studio --packs
+
+# Install it.
+distorch comfy guest studio --packs --yes`,
+		Args: cmdutil.Args(0, "CLIENT"),
+	}
+	withPacks := cmd.Flags().Bool("packs", false, "include the client's node packs")
+	isConfirmed := cmd.Flags().Bool("yes", false, "install what the command lists")
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		cfg, log, err := env.LoadConfig(cmd)
+		if err != nil {
+			return err
+		}
+		client := append(args, setup.DefaultClient)[0]
+		report, err := setup.ReadReport(cmd.Context(), cfg, client)
+		if err != nil {
+			return fmt.Errorf("read the ComfyUI of the client %s: %w", client, err)
+		}
+		if !*withPacks {
+			report = recipe.Report{Recipe: recipe.Recipe{Version: report.Version}}
+		}
+		plan, err := setup.PlanTorch(cmd.Context(), setup.Options{Config: cfg, Log: log})
+		if err != nil {
+			return err
+		}
+		listDownloads(env.Stderr, report, plan.ComfyUIItems())
+		if *isConfirmed {
+			if err := installGuest(cmd.Context(), env.Stderr, plan, report.Recipe); err != nil {
+				return err
+			}
+		} else {
+			fmt.Fprintln(env.Stderr, "Nothing was installed. To install it, repeat the command with --yes.")
+		}
+		return printSettings(env.Stdout, report.Recipe, client)
+	}
+	return cmd
+}
+
+func listDownloads(w io.Writer, report recipe.Report, further []string) {
+	for _, item := range append(report.Items(), further...) {
+		fmt.Fprintln(w, "- "+output.Clean(item))
+	}
+	for _, sentence := range slices.Sorted(maps.Values(report.Refusals)) {
+		fmt.Fprintln(w, sentence)
+	}
+	if len(report.Packs) > 0 {
+		fmt.Fprintln(w, recipe.PackWarning)
+	}
+}
+
+func installGuest(ctx context.Context, w io.Writer, plan pytorch.Plan, r recipe.Recipe) error {
+	if err := plan.InstallComfyUI(ctx, r, pytorch.ReportSteps(func(step string) { fmt.Fprintln(w, step) })); err != nil {
+		return err
+	}
+	for _, sentence := range slices.Sorted(maps.Values(pytorch.InspectComfyUI().Skipped)) {
+		fmt.Fprintln(w, sentence)
+	}
+	return nil
+}
+
+// printSettings writes the agent's configuration as YAML.
+func printSettings(w io.Writer, r recipe.Recipe, client string) error {
+	text := fmt.Sprintf("agent:\n  direct_jobs:\n    clients: [%q]\n    comfyui: %q\n", client, r.Version)
+	if len(r.Packs) > 0 {
+		text += "    packs:\n      - " + strings.Join(r.ListPacks(), "\n      - ") + "\n"
+	}
+	_, err := io.WriteString(w, text)
+	return err
+}

@@ -1,0 +1,125 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package setup
+
+import (
+	"errors"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/distorch/distorch/cmd/internal/config"
+	"github.com/distorch/distorch/cmd/internal/setup/flow"
+	"github.com/distorch/distorch/cmd/internal/setup/pytorch"
+	"github.com/distorch/distorch/cmd/internal/setup/recipe"
+	"github.com/distorch/distorch/cmd/internal/setup/screen"
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+func newListedPack(name, version string) *pb.ClientPack {
+	return &pb.ClientPack{Name: name, Source: name, Revision: version, Digest: strings.Repeat("d", 64)}
+}
+
+// report changes the first PC's ComfyUI, and returns its recipe's id.
+func (p *fakePC) report(version string, packs ...*pb.ClientPack) string {
+	report, err := recipe.ReadReport(&pb.ClientComfyUI{Version: version, Packs: packs})
+	requireEqual(p.t, "error", err, nil)
+	p.set(func(s *fakeState) { s.comfyUIs.sender = report })
+	return report.ID()
+}
+
+func TestOneClickInstallsComfyUI(t *testing.T) {
+	simulate(t, fakeState{inviters: onlyDen, torchPlan: []string{"3 GB"}, failure: errors.New("the disk is full")}, func(t *testing.T, pc *fakePC) {
+		pc.report("0.50.0", newListedPack("gguf", "1.0.0"))
+		u := pc.open(nil)
+		u.click("Share this GPU", screen.Confirming, "")
+		u.click("The digits match", screen.Consent, "ComfyUI 0.50.0 from https://github.com/Comfy-Org/ComfyUI")
+		u.click("Install ComfyUI", screen.Failed, "disk is full")
+		pc.set(func(s *fakeState) { s.failure = nil })
+		u.click("Try again", screen.Ready, "Jobs use distorch's own ComfyUI 0.50.0")
+		requireEqual(t, "jobs", pc.get().allowsJobs, true)
+		requireEqual(t, "the recipe, which has no pack", pc.get().recipeID, recipe.Recipe{Version: "0.50.0"}.ID())
+
+		updated := pc.report("0.51.0")
+		u.see(screen.Ready, "ComfyUI differs from that of den")
+		u.click("Update ComfyUI", screen.Consent, "ComfyUI 0.51.0")
+		u.click("Install ComfyUI", screen.Ready, "own ComfyUI 0.51.0")
+		requireEqual(t, "the recipe", pc.get().recipeID, updated)
+		u.click("Delete distorch's ComfyUI", screen.Ready, "This PC has no ComfyUI")
+		requireEqual(t, "the recipe", pc.get().recipeID, "")
+	})
+}
+
+func TestConsentToPacks(t *testing.T) {
+	owners := &ComfyUI{Python: os.Args[0], GuestCommand: []string{"python", "program.py"}}
+	simulate(t, fakeState{inviters: onlyDen, clusterID: "first"}, func(t *testing.T, pc *fakePC) {
+		gguf, private := newListedPack("gguf", "1.0.0"), &pb.ClientPack{Name: "private"}
+		pc.set(func(s *fakeState) { s.comfyUIs.owners.Setup.Packs = map[string]string{"GGUF": "folder"} })
+		pc.report("0.50.0", gguf)
+		u := pc.open(owners)
+		u.click("Share this GPU", screen.Confirming, "")
+		u.click("The digits match", screen.Ready, "")
+		u.requireRefusal(flow.ReviewPacks, "")
+		u.requireRefusal(flow.ReviewComfyUI, "")
+
+		pc.report("0.50.0", gguf, private)
+		u.see(screen.Ready, "until you add them")
+		u.click("Add node packs", screen.Consent, "private has no known origin")
+		u.click("Back", screen.Ready, "")
+
+		shown := pc.report("0.50.0", gguf, private, newListedPack("kjnodes", "2.0.0"))
+		u.click("Add node packs", screen.Consent, "kjnodes from Comfy's Registry, version 2.0.0, digest ddd")
+		u.click("Not now", screen.Ready, "until you add them")
+		requireEqual(t, "jobs after declining", pc.get().allowsJobs || pc.get().comfyUIs.own.Version != "", false)
+
+		u.click("Add node packs", screen.Consent, "A node pack can run any code")
+		updated := pc.report("0.50.0", gguf, newListedPack("kjnodes", "2.1.0"))
+		u.see(screen.Consent, "version 2.0.0")
+		u.requireRefusal(flow.InstallComfyUI+":"+updated, "")
+		u.click("Install and allow these packs", screen.Ready, "differ from those of den")
+		requireEqual(t, "the recipe", pc.get().recipeID, shown)
+		requireEqual(t, "all nodes", pc.get().allowsAllNodes, false)
+
+		u.click("Update ComfyUI and node packs", screen.Consent, "version 2.1.0")
+		pc.set(func(s *fakeState) { s.failure = errors.New("no network") })
+		u.click("Install and allow these packs", screen.Failed, "No network")
+		requireEqual(t, "the recipe after a failure", pc.set(func(s *fakeState) { s.failure = nil }).recipeID, shown)
+		u.click("Try again", screen.Ready, "which can run any code")
+		requireEqual(t, "the recipe", pc.get().recipeID, updated)
+		u.requireRefusal(flow.ReviewPacks, "")
+
+		u.Close()
+		pc.set(func(s *fakeState) { s.clusterID = "second" })
+		pc.open(owners).see(screen.Ready, "until you add them")
+		requireEqual(t, "the recipe in another cluster", pc.get().recipeID, "")
+	})
+}
+
+func TestAgentGetsOnlyTheConsentedRecipe(t *testing.T) {
+	home := t.TempDir()
+	t.Setenv("HOME", home)
+	t.Setenv("USERPROFILE", home)
+	installed, err := recipe.Parse("0.50.0", []string{"a@1.0.0#" + strings.Repeat("d", 64), "https://example.com/me/b@" + strings.Repeat("c", 40)})
+	folder := filepath.Join(pytorch.Inspect().Dir, ".distorch")
+	requireEqual(t, "error", errors.Join(err, os.MkdirAll(folder+"/comfyui/0/ComfyUI/main.py", 0o755),
+		writeJSON(folder, "installed.txt", ""), writeJSON(folder, "comfyui.json", installed)), nil)
+	owners := &ComfyUI{Dir: t.TempDir(), GuestCommand: []string{"python"}}
+	for consent, want := range map[string][]string{installed.ID(): append(installed.ListPacks(), "0.50.0"), "another": {"python", ""}} {
+		t.Run(consent, func(t *testing.T) {
+			s, stored := newLocalSystem(t), storedState{Role: flow.Second, JobConsent: flow.Allowed, ComfyUI: owners, RecipeID: consent}
+			for _, variable := range s.buildCommand(t.Context(), s.specifyChild(t.Context(), stored)).Env {
+				if name, value, _ := strings.Cut(variable, "="); strings.Contains(name, "DIRECT_JOBS") {
+					t.Setenv(name, value)
+				}
+			}
+			cfg, err := config.Load(nil, "")
+			requireEqual(t, "error", errors.Join(err, cfg.Validate()), nil)
+			if got := cfg.Agent.DirectJobs; !slices.Equal(slices.Concat(got.Command, got.Packs, []string{got.ComfyUI}), want) {
+				t.Errorf("the agent has %+v", got)
+			}
+		})
+	}
+}

@@ -1,0 +1,76 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: Apache-2.0
+
+package recipe
+
+import (
+	"strings"
+	"testing"
+
+	pb "github.com/distorch/distorch/proto/distorch/v1"
+)
+
+var commit, digest = strings.Repeat("c", 40), strings.Repeat("d", 64)
+
+func TestReportedPacksAreValidated(t *testing.T) {
+	const noAddress = "neither a repository's https address"
+	for _, c := range []struct{ source, revision, digest, want string }{
+		{"https://github.com/city96/ComfyUI-GGUF.git", commit, digest, ""},
+		{"https://git.example.com:8443/group/team/pack", commit, digest, ""},
+		{"comfyui-kjnodes", "1.2.3", digest, ""},
+		{"", "", "", "has no known origin; install it again"},
+		{"/home/me/pack", commit, digest, noAddress},
+		{`C:\packs\pack`, commit, digest, noAddress},
+		{"../pack", "1.0.0", digest, noAddress},
+		{"file:///home/me/pack", commit, digest, noAddress},
+		{"--upload-pack=x", commit, digest, noAddress},
+		{"-pack", "1.0.0", digest, noAddress},
+		{"http://github.com/a/pack", commit, digest, noAddress},
+		{"https://github.com/a/-pack", commit, digest, noAddress},
+		{"https://github.com/a/../b/pack", commit, digest, noAddress},
+		{"https://github.com@example.com/a/pack", commit, digest, noAddress},
+		{"https://192.0.2.1/a/pack", commit, digest, noAddress},
+		{"https://localhost/a/pack", commit, digest, noAddress},
+		{"https://github.com/a/pack\n", commit, digest, noAddress},
+		{"https://github.com/a/pack", "main", digest, "no full commit"},
+		{"https://github.com/a/pack", commit, "", "no digest"},
+		{"https://github.com/a/pack", commit, "updated", "restart ComfyUI there."},
+		{"https://github.com/a/Distorch", commit, digest, "needs the folder"},
+		{"pack", "1.0&x=1", digest, "no valid version"},
+		{"pack", "1.0.0", "", "no valid digest"},
+	} {
+		reported := &pb.ClientPack{Name: "a b\x1b", Source: c.source, Revision: c.revision, Digest: c.digest}
+		r, err := ReadReport(&pb.ClientComfyUI{Version: "0.50.0", Packs: []*pb.ClientPack{reported}})
+		if refusal := r.Refusals["a_b_"]; err != nil || !strings.Contains(refusal, c.want) || (len(r.Packs) == 1) != (c.want == "") {
+			t.Errorf("%+v: got %+v, %v", c, r, err)
+		}
+		if again, err := Parse(r.Version, r.ListPacks()); err != nil || again.ID() != r.ID() {
+			t.Errorf("%+v: its settings give %+v, %v", c, again, err)
+		}
+	}
+}
+
+func TestOnlyReleasesAreAccepted(t *testing.T) {
+	for version, isValid := range map[string]bool{"0.48.0": true, "1.0.0": true, "0.47.9": false, "": false, commit: false, "0.50.0/../x": false} {
+		if _, err := ReadReport(&pb.ClientComfyUI{Version: version}); (err == nil) != isValid {
+			t.Errorf("%q: %v", version, err)
+		}
+	}
+}
+
+func TestIDCoversEveryPack(t *testing.T) {
+	id := func(packs ...string) string {
+		r, err := Parse("0.50.0", packs)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return r.ID()
+	}
+	a, b := "https://example.com/x/a@"+commit, "b@1.0.0#"+digest
+	if id(a, b) != id(b, a) || id(a, b) == id(a) || id(a, b) == id(a, "b@1.0.1#"+digest) {
+		t.Error("the ID must depend on the packs, and not on their order")
+	}
+	if _, err := Parse("0.50.0", []string{a, "A@1.0.0#" + digest}); err == nil {
+		t.Error("two packs got one folder")
+	}
+}
