@@ -237,6 +237,8 @@ func TestRefused(t *testing.T) {
 		{"agents: {a: {memory: 8Gi}, b: {memory: 8Gi}}", "agents.a and agents.b would both take every node without a GPU: give one of them a nodeSelector"},
 		{"agents: {a: {memory: 8Gi, gpu: {vendor: amd}}, b: {memory: 8Gi, gpu: {vendor: amd}}}", "both take every node with a GPU of amd"},
 		{"agents: {a: {memory: 8Gi, gpu: {vendor: intel}}}", "agents.a.image: name an image with Python and PyTorch for GPUs of intel"},
+		{"agents: {a: {memory: 8Gi, directJobs: {clients: [den], comfyui: 0.50.0}}}", "agents.a.directJobs: it is for nodes with GPUs"},
+		{"agents: {a: {memory: 8Gi, gpu: {vendor: amd}, directJobs: {clients: [den], comfyui: 0.50.0, packs: [/a@1]}}}", "/agents/a/directJobs/packs/0"},
 		{"agents: {a: {memory: 8Gi, image: x}}", "agents.a.image: it is for nodes with GPUs"},
 		{"agents: {a: {memory: 8Gi, gpu: {vendor: nvidia, access: runtimeClass, count: 2}}}", "agents.a.gpu.count: with access runtimeClass a pod has all GPUs"},
 		{"agents: {a: {memory: 8Gi, resources: {requests: {memory: 9Gi}}}}", "agents.a.resources.requests.memory: 9Gi is more than agents.a.memory, 8Gi"},

@@ -67,6 +67,22 @@ func checkYAML(t *testing.T, about string, got any, want string) {
 	}
 }
 
+func TestAgentsGetTheSettingsOfDirectJobs(t *testing.T) {
+	pack := "https://example.com/me/a@" + strings.Repeat("c", 40)
+	values := "agents: {a: {memory: 8Gi, gpu: {vendor: amd}, directJobs: {clients: [den, attic], comfyui: 0.50.0, packs: ['" + pack + "']}}}"
+	var got []string
+	for _, pod := range renderPods(t, cluster, load(t), values) {
+		for _, variable := range pod.Spec.Containers[0].Env {
+			if name, ok := strings.CutPrefix(variable.Name, "DISTORCH_AGENT_DIRECT_JOBS_"); ok {
+				got = append(got, name+"="+variable.Value)
+			}
+		}
+	}
+	if want := "CLIENTS=den,attic COMFYUI=0.50.0 PACKS=" + pack; strings.Join(got, " ") != want {
+		t.Errorf("got %q, want %s", got, want)
+	}
+}
+
 func TestRuntimeClassWithEveryAccess(t *testing.T) {
 	for _, name := range []string{"agent", "comfyui"} {
 		for _, access := range []string{"devicePlugin", "dra", "runtimeClass"} {

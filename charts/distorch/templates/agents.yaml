@@ -139,6 +139,13 @@ spec:
 - {name: DISTORCH_MODELS_DIRS, value: {{ . | quote }}}
 {{- end }}
 {{- include "distorch.models.list.env" . }}
+{{- with .agent.directJobs }}
+- {name: DISTORCH_AGENT_DIRECT_JOBS_CLIENTS, value: {{ join "," .clients | quote }}}
+- {name: DISTORCH_AGENT_DIRECT_JOBS_COMFYUI, value: {{ quote .comfyui }}}
+{{- with .packs }}
+- {name: DISTORCH_AGENT_DIRECT_JOBS_PACKS, value: {{ join "," . | quote }}}
+{{- end }}
+{{- end }}
 {{- if .agent.gpu }}
 # Python asks for both, and the image does not know this user.
 - {name: HOME, value: /tmp}

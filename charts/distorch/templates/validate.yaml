@@ -21,6 +21,9 @@
     {{- end }}
     {{- $_ := set $by $takes $at }}
   {{- end }}
+  {{- if and $a.directJobs (not $a.gpu) }}
+    {{- fail (printf "%s.directJobs: it is for nodes with GPUs; add %s.gpu, or remove it" $at $at) }}
+  {{- end }}
   {{- $_ := set $pods $at $a }}
 {{- end }}
 {{- range $at, $a := $pods }}
