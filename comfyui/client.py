@@ -229,8 +229,11 @@ class Client:
                     finally:
                         del error  # a cycle with its traceback would keep the callers' variables alive, such as a MODEL
                 failures.append((addresses[at], error))
-            if failures and all(isinstance(e, OtherVersion) for _, e in failures):  # waiting would not help
-                raise OtherVersion(str(failures[0][1]), "other_version")
+            if outdated := [str(e) for _, e in failures if isinstance(e, OtherVersion)]:
+                if len(self._addresses) > len(addresses):  # it has named another coordinator, which may be upgraded
+                    continue
+                if not any(address in self._accepted for address, _ in failures):  # no recent one is known to wait for
+                    raise OtherVersion(outdated[0], "other_version")
             if (not has_found or time.monotonic() - lost < patience) and self._moved():
                 has_found = True
                 continue

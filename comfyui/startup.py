@@ -97,7 +97,7 @@ def _create_state(server: Any) -> None:
     setup_state.owner_codes = owner_codes.OwnerCodes(terminal.print_secret)
     setup_state.proxy_detector = local_proxy.Detector()
 
-    endpoint_state.list_excluded_gpus = exclusions.list_excluded_gpus
+    endpoint_state.list_excluded_gpus = exclusions.Exclusions().list_gpus
     checking_state.results = workflow_results.Results(server)
     checking_state.stores = store.Stores()
     lookahead_state.installation = installation.Installation()

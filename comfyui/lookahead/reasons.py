@@ -80,7 +80,7 @@ class Reason(enum.Enum):
         "no result of {name} can be compared on all GPUs together, because {cause}. All together would skip that check"
     )
     GROUP_MISMATCH = "the result of {name} on all GPUs together {error}, which rounding does not explain"
-    COMFYUI_UNTIMED = "this GPU is timed alone before all GPUs share a video"
+    COMFYUI_UNTIMED = "this GPU is timed alone before all GPUs share a prompt"
 
     # These say why a prompt has its route.
     CHOSEN_IN_TAB = "you chose that in the tab"

@@ -93,7 +93,7 @@ class Plan:
     steps: int = 0  # estimated, of all samplers
     forwards_per_step: int = 1
     steps_at_once: int = 1  # 2 if a sampler may finish its steps in pairs
-    is_video: bool = False  # see sizes.is_video
+    is_video: bool = False  # see sizes.has_video
     has_one_class: bool = False  # a loader forbids other numerics classes
     child_prompt: Prompt = dataclasses.field(default_factory=dict)
     targets: tuple[str, ...] = ()  # the nodes that the child is asked for

@@ -6,7 +6,7 @@
 import { api } from "../../scripts/api.js";
 import { app } from "../../scripts/app.js";
 import { drawSides, element, openDialog } from "./dialog.js";
-import { describePrompt, post, readSetting, SHARE_IMAGES, USE_OTHER_PCS, writeSetting } from "./other_pcs.js";
+import { describePrompt, post, ROUTE, readSetting, SHARE_IMAGES, USE_OTHER_PCS, writeSetting } from "./other_pcs.js";
 
 /**
  * @typedef {import("./dialog.js").Frames} Frames
@@ -18,7 +18,7 @@ import { describePrompt, post, readSetting, SHARE_IMAGES, USE_OTHER_PCS, writeSe
  */
 
 const TITLE = "Check with my workflow";
-const ROUTE = "/distorch/workflow-check";
+const CHECK_PATH = "/distorch/workflow-check";
 const NOTE =
   "Each time is one measurement. Loading includes copying the models, and does not count for the speed. " +
   "Details of an image can change on another GPU. It is a fault if the middle image is noise or black.";
@@ -94,7 +94,7 @@ function askForConsent(classes) {
 
 export const startCheck = makeHandler(TITLE, async () => {
   const body = await describePrompt();
-  const { pcs, unknown_classes: classes } = await readAnswer(post(`${ROUTE}/plan`, body));
+  const { pcs, unknown_classes: classes } = await readAnswer(post(`${CHECK_PATH}/plan`, body));
   if (classes.length > 0 && !(await askForConsent(classes))) return;
   await readAnswer(post("/prompt", { ...body, extra_data: { ...body.extra_data, distorch_check: classes } }));
   const detail = `The workflow runs here, and then on ${pcs.join(", ")}. The result opens by itself.`;
@@ -137,14 +137,20 @@ function drawComparison(row, local, gain) {
   return element("section", {}, text, images, ...(controls.length > 0 ? [element("footer", {}, ...controls)] : []));
 }
 
+/** Offers the setting only with the route As before, where it always leads to the agents that the check has timed. */
 function drawSharingOffer() {
+  const offer = element("p", { className: "distorch-offer" }, "One image was faster on all GPUs together.");
+  if (readSetting(ROUTE)) {
+    offer.append(' To always run like that, choose "All together" in the menu Route.');
+    return offer;
+  }
   const box = element("input", { type: "checkbox", checked: [SHARE_IMAGES, USE_OTHER_PCS].every(readSetting) });
   box.onchange = async () => {
     if (box.checked) await writeSetting(USE_OTHER_PCS, true);
     await writeSetting(SHARE_IMAGES, box.checked);
   };
-  const label = element("label", {}, box, " Also share single images");
-  return element("p", { className: "distorch-offer" }, "One image was faster on all GPUs together.", label);
+  offer.append(element("label", {}, box, " Also share single images"));
+  return offer;
 }
 
 /** @param {Result} result */
@@ -172,7 +178,7 @@ function showResult({
   );
 }
 
-export const showLastResult = makeHandler(TITLE, async () => showResult(await readAnswer(api.fetchApi(ROUTE))));
+export const showLastResult = makeHandler(TITLE, async () => showResult(await readAnswer(api.fetchApi(CHECK_PATH))));
 
 app.registerExtension({
   name: "distorch.check",

@@ -56,7 +56,7 @@ class GPU:
     accepts_guests: bool = False  # It is in another PC, whose agent starts a guest child for direct jobs.
     confines_guests: bool = False  # Its guest's reads are limited, so that guest also runs unlisted nodes.
     allows_all_nodes: bool = False  # Its owner lets its guest run the nodes of all installed packs.
-    device_obstacle: str = ""  # A clause on why its guest gets only the prompts whose files ComfyUI lacks.
+    device_obstacle: str = ""  # A clause on why the kinds of device rule out a child, except a guest for missing files.
     direct_obstacle: str = IN_ANOTHER_PC  # A clause that says why it takes no direct jobs.
 
     @property

@@ -21,7 +21,7 @@ import comfy.model_management as mm
 import torch
 
 from comfyui import connection
-from comfyui.checking import store
+from comfyui.checking import exclusions, store
 from comfyui.endpoint import machine, unload
 from comfyui.endpoint import state as endpoint_state
 from comfyui.errors import ClusterError
@@ -239,6 +239,12 @@ class DirectJobs(Case):
             (gpu,) = self.list_gpus(make_node("attic", make_device(0, 5), direct_jobs="accepted"), own=own)
             self.assertEqual((gpu.accepts_guests, gpu.device_obstacle), (True, obstacle))
 
+    def test_two_amd_gpus_in_one_pc_have_a_device_obstacle(self):
+        for kind, obstacle in (("cuda", ""), ("rocm", gpus.NOT_NVIDIA)):
+            den = make_node("den", make_device(0, kind=kind), make_device(1, kind=kind))
+            (gpu,) = self.list_gpus(den, own=FIRST._replace(kind=kind))
+            self.assertEqual(gpu.device_obstacle, obstacle)
+
     def test_a_guest_is_confined_if_its_agent_says_so_and_no_self_test_has_failed(self):
         for fields, unconfined, expected in (
             ({"confines_guests": True}, (), True),
@@ -353,6 +359,48 @@ class StoredChecks(Case):
                 node = make_node("attic", make_device(0, driver=driver), version=version)
                 self.assertFalse(self.open_store(*numbers).is_excluded(*self.list_gpus(node)))
         self.assertFalse(Identity("attic", "a, b", "", "1").includes(Identity("cellar", "a", "", "1")))
+
+
+class LeftOutOfDeployments(Case):
+    ATTIC = make_node("attic", make_device(0, 5))
+    REPAIRED = make_node("attic", make_device(0, 5, driver="999"))
+
+    def setUp(self):
+        super().setUp()
+        self.store = store.Store(os.path.join(self.enterContext(tempfile.TemporaryDirectory()), store.FILE))
+        self.enterContext(mock.patch.object(exclusions, "open_store", lambda: self.store))
+        self.exclusions = exclusions.Exclusions()
+
+    def record(self, node, has_passed=False):
+        (gpu,) = self.list_gpus(node)
+        self.store.record(store.Outcome(gpu.identity, "", "", "built-in", has_passed, 0.0, 1.0))
+
+    def list_excluded(self, *nodes):
+        """attic is absent unless it is among nodes."""
+        is_present = any(node["name"] == "attic" for node in nodes)
+        self.answer = make_answer(*nodes, absent=[] if is_present else [{"name": "attic"}])
+        return self.exclusions.list_gpus()
+
+    def test_the_only_gpu_that_this_pcs_agent_lists(self):
+        den = make_node("den", make_device(1))
+        self.record(den)
+        self.assertEqual(self.list_excluded(den), ["den/cuda:1"])
+
+    def test_an_absent_pc_until_it_was_seen_repaired(self):
+        self.record(self.ATTIC)
+        self.assertEqual([self.list_excluded(DEN), self.list_excluded(self.ATTIC)], [["attic"]] * 2)
+        self.list_excluded(make_node("attic", make_lost("cuda:0")))
+        self.assertEqual(self.list_excluded(DEN), ["attic"], "a lost GPU proves no repair")
+        self.assertEqual([self.list_excluded(self.REPAIRED), self.list_excluded(DEN)], [[]] * 2)
+        self.record(self.REPAIRED)
+        self.assertEqual(self.list_excluded(DEN), ["attic"])
+
+    def test_an_absent_pc_until_the_failed_gpu_passes_with_other_software(self):
+        self.record(self.ATTIC)
+        self.record(make_node("attic", make_device(1, 6)), has_passed=True)
+        self.assertEqual(self.list_excluded(DEN), ["attic"])
+        self.record(self.REPAIRED, has_passed=True)
+        self.assertEqual(self.list_excluded(DEN), [])
 
 
 class Workflows(unittest.TestCase):

@@ -6,7 +6,7 @@
 import server
 from case import Connected
 
-from comfyui.errors import OtherVersion
+from comfyui.errors import OtherVersion, Unreachable
 
 ABOUT = ("GET", "/v1")
 NODES = ("GET", "/v1/nodes")
@@ -30,6 +30,27 @@ class Coordinator(Connected):
         for _ in range(2):
             self.assertTrue(client.get("/v1/nodes")["nodes"])
         self.assertEqual(old.requests, [ABOUT, ABOUT, NODES, NODES])
+
+    def test_an_old_one_beside_a_dead_one_is_no_outage(self):
+        old, dead = self.start_old_server(), self.start_old_server()
+        self.connect(old.line(addresses=[dead.address, old.address]))
+        dead.close()
+        with self.assertRaisesRegex(OtherVersion, f"at {old.address} has"):
+            self.cluster.client().get("/v1/nodes", patience=5)
+
+    def test_the_restart_of_an_upgraded_one_beside_an_old_one_is_an_outage(self):
+        old, upgraded = self.start_old_server(), self.start_old_server()
+        upgraded.about = self.server.about
+        self.connect(old.line(addresses=[upgraded.address, old.address]))
+        self.cluster.client().get("/v1/nodes")
+        upgraded.close()
+        self.assertRaises(Unreachable, self.cluster.client().get, "/v1/nodes")
+
+    def test_an_upgraded_one_serves_if_only_an_old_one_names_it(self):
+        old = self.start_old_server()
+        old.coordinators = [old.address, self.server.address]
+        self.connect(old.line())
+        self.assertTrue(self.cluster.client().get("/v1/nodes")["nodes"])
 
     def test_an_upgraded_one_serves_beside_an_old_one(self):
         old = self.start_old_server()

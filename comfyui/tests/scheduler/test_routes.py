@@ -21,6 +21,7 @@ from comfyui.lookahead.core.placement import origins
 from comfyui.lookahead.core.placement.origins import Origin, StoredOrigins
 from comfyui.lookahead.core.placement.routes import Cause, Engine
 from comfyui.lookahead.core.queued import Held
+from comfyui.lookahead.core.retries import backoffs
 from comfyui.lookahead.core.retries.failures import Failure
 from comfyui.lookahead.core.timing import forecast
 from comfyui.lookahead.core.timing.estimates import TOGETHER, Estimate, Estimates
@@ -131,6 +132,15 @@ class Routes(Script):
         self.step(seconds=self.seconds[ATTIC] / len(STEPS), here=False, there=True)
         self.end_job()
 
+    def run_slow_large_image(self):
+        """Has attic measured with a small image. ComfyUI's GPU then pages at a larger size."""
+        self.run_image()
+        self.finish_idle_job()
+        self.estimates = estimate(20, 20)
+        self.seconds = {HERE: 200, ATTIC: 20}
+        large = {"latent": node("PrimitiveInt", value=2048), "sampler": sampler(latent_image=["latent", 0])}
+        self.assertEqual(self.run_image(**large), HERE)
+
     def preview(self, nodes=None):
         self.guess = Entry(math.inf, "", nodes or self.prompt(7), {}, ["save"])
         self.tick()
@@ -138,7 +148,7 @@ class Routes(Script):
 
 
 class SplitModels(Routes):
-    """Automatic gives an image to the agents only if ComfyUI cannot compute it."""
+    """Where a child could run, Automatic gives an image to the agents only if ComfyUI cannot compute it."""
 
     def test_a_faster_agent_gets_no_image_and_the_tab_names_the_choice(self):
         self.expect_times(26, 4, 3)
@@ -157,6 +167,49 @@ class SplitModels(Routes):
         self.household = Household((*self.household.gpus, make_gpu("loft", accepts_guests=True)))
         self.estimates = Estimates({HERE: Estimate(0, obstacle="too large"), ATTIC: Estimate(4), "loft": Estimate(90)})
         self.assertEqual(self.preview()["gpu"], "loft")
+
+    def test_an_image_that_does_not_fit_avoids_a_faster_agent_whose_jobs_fail(self):
+        self.household = Household((*self.household.gpus, make_gpu("loft", accepts_guests=False)))
+        self.estimates = Estimates({HERE: Estimate(0, obstacle="too large"), ATTIC: Estimate(4), "loft": Estimate(90)})
+        self.assertEqual(self.preview()["gpu"], ATTIC)
+        scope = backoffs.identify_work(self.find_item(self.guess).plan, ATTIC)
+        while not self.state.backoffs.is_suspended(scope):
+            self.state.backoffs.count(scope, KERNEL_ERROR)
+        self.assertEqual(self.preview()["gpu"], "loft")
+
+    def test_an_agent_repeats_no_image_that_it_could_not_get(self):
+        self.run_slow_large_image()
+        self.assertEqual(len(self.list_sent()), 1, "only the first image prepares for a queue")
+
+
+class OtherDevices(Routes):
+    """ComfyUI computes on a CPU, a Mac or an AMD GPU, so only agents can help."""
+
+    GPU_FIELDS = {"accepts_guests": False, "device_obstacle": "it is not NVIDIA's"}
+
+    def test_a_faster_agent_gets_an_image_whether_or_not_its_pc_allows_comfyui_jobs(self):
+        self.expect_times(26, 4)
+        for accepts_guests in (False, True):
+            self.household = Household((dataclasses.replace(self.household.gpus[0], accepts_guests=accepts_guests),))
+            self.tick()
+            self.make_ready()
+            self.assertIs(self.reach_turn().engine, Engine.AGENT)
+            self.assertEqual(self.finish(), ATTIC)
+
+    def test_an_agent_is_measured_if_comfyui_is_slower_than_forecast(self):
+        self.run_slow_large_image()
+        self.assertEqual(len(self.list_sent()), 2)
+
+    def test_the_agents_share_an_image_after_comfyui_is_timed(self):
+        self.expect_times(8, 8, 4)
+        self.assertEqual(self.run_images(2), [HERE, TOGETHER])
+
+    def test_all_gpus_together_lose_a_workflow_after_two_slow_images(self):
+        self.restore_local_time()
+        self.estimates = estimate(8, 8, 3)
+        self.seconds[TOGETHER] = 9
+        self.assertEqual(self.run_images(6), [TOGETHER] * 2 + [HERE] * 4)
+        self.assertIn("slower than expected", self.read_tab()["returned"][0])
 
 
 class Speed(Routes):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import pathlib
 import subprocess
+import unittest
 
 import case
 
@@ -25,6 +26,14 @@ def widgets(name):
         for key, (kind, options) in {**inputs["required"], **inputs["optional"]}.items()
         if isinstance(kind, list) or kind in ("STRING", "FLOAT", "BOOLEAN")
     ]
+
+
+class CheckDialog(unittest.TestCase):
+    def test_it_names_the_choice_that_gives_the_timed_route(self):
+        script = pathlib.Path(__file__).parents[1] / "check_dialog.mjs"
+        for route, expected in (("", (True, False)), ("automatic", (False, True))):
+            text = subprocess.check_output(["node", script, route], text=True)
+            self.assertEqual(("Also share single images" in text, '"All together"' in text), expected, text)
 
 
 class Page(case.Connected):

@@ -227,11 +227,17 @@ def explain_agent(state: State, plan: Plan, gpu: str) -> Clause:
     return check_child(state, plan, gpu) or Reason.EXCEEDS_RAM()
 
 
-def check_move(state: State, plan: Plan, place: str, engine: Engine) -> Clause | None:
-    """Filters the routes that are not worth a try if ComfyUI can compute the prompt.
+def allows_agents(state: State, plan: Plan, place: str) -> bool:
+    """Returns whether speed alone may give a prompt to the agents of a place.
 
-    Speed alone gives no image to an agent, because its kernels and formulas are not ComfyUI's.
+    Their kernels and formulas are not ComfyUI's. So they get an image only if the kinds of device rule out a child.
     """
+    gpus = (gpu for gpu in state.household.usable if place in (gpu.name, TOGETHER))
+    return plan.is_video or all(gpu.device_obstacle for gpu in gpus)
+
+
+def check_move(state: State, plan: Plan, place: str, engine: Engine) -> Clause | None:
+    """Filters the routes that are not worth a try if ComfyUI can compute the prompt."""
     shared = dataclasses.replace(plan, mode=Mode.SHARED)
     if state.switch.has_returned(plan) or place == TOGETHER and state.switch.has_returned(shared):
         return Reason.WAS_SLOWER()
@@ -243,7 +249,7 @@ def check_move(state: State, plan: Plan, place: str, engine: Engine) -> Clause |
         return Reason.MISPREDICTED()
     if rejection := check_gpu(state, plan, place):
         return rejection
-    if engine is not Engine.COMFYUI and not plan.is_video:
+    if engine is not Engine.COMFYUI and not allows_agents(state, plan, place):
         return Reason.ONLY_AGENT(place=name_place(place), cause=explain_agent(state, plan, place))
     if place == TOGETHER and state.settings.prepares_next and state.preview is not None:
         return Reason.PREPARES_NEXT()
@@ -252,7 +258,7 @@ def check_move(state: State, plan: Plan, place: str, engine: Engine) -> Clause |
         return Reason.UNTRIED_NODE(node=node)
     if place == TOGETHER and not state.forecast.has_timed_comfyui(plan):
         return Reason.COMFYUI_UNTIMED()
-    if place != TOGETHER:
+    if place != TOGETHER or not plan.is_video:
         return None
     if engine is not Engine.VIDEO:
         return Reason.GROUP_UNCHECKABLE(name="its model", cause="its encoders and its VAE would have to move too")

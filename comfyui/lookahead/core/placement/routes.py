@@ -20,8 +20,8 @@ from ..timing.forecast import HERE
 from .division import Partner
 
 MIN_SPEEDUP = 1.25  # Of another GPU.
-MIN_SHARED_SPEEDUP = 1.3  # Of shared steps, and of a video on all GPUs together.
-MIN_VIDEO_SPEEDUP = 1.15  # Of such a video, if that saves MIN_VIDEO_SAVED_SECONDS.
+MIN_SHARED_SPEEDUP = 1.3  # Of shared steps, and of all GPUs together.
+MIN_VIDEO_SPEEDUP = 1.15  # Of all GPUs together with Engine.VIDEO, if that saves MIN_VIDEO_SAVED_SECONDS.
 MIN_VIDEO_SAVED_SECONDS = 10.0
 MIN_QUEUE_SPEEDUP = 2.0  # Of another GPU for a queue's first prompt, during which ComfyUI's GPU is idle.
 MAX_QUEUE_SPEEDUP = 4.0  # From this on, that idle time costs so little that the early first image is worth it.
@@ -247,7 +247,8 @@ def _choose_fitting(situation: Situation) -> Route:
         fitting = {place: option for place, option in fitting.items() if not option.has_failed}
     gpus = [place for place in fitting if place != TOGETHER]
     working = [gpu for gpu in gpus if not fitting[gpu].has_failed]
-    place = _find_best(situation, [gpu for gpu in gpus if not fitting[gpu].doubt] or working or gpus)
+    agents = [gpu for gpu in gpus if (doubt := fitting[gpu].doubt) and doubt.reason is Reason.ONLY_AGENT]
+    place = _find_best(situation, [gpu for gpu in gpus if not fitting[gpu].doubt] or agents or working or gpus)
     if place == HERE and TOGETHER in fitting:
         place = TOGETHER
     elif place == HERE and situation.is_required:  # The cluster then waits for the absent PC, or says what would fit.
@@ -302,9 +303,10 @@ def _find_min_speedup(situation: Situation, best: str, gpus: list[str]) -> float
 
 
 def _find_min_shared_speedup(situation: Situation, other: str) -> float:
-    """Returns the gain that a video on all GPUs together needs over another place."""
+    """Returns the gain that all GPUs together need over another place."""
     saves_enough = _seconds(situation, other) - _seconds(situation, TOGETHER) >= MIN_VIDEO_SAVED_SECONDS
-    return MIN_VIDEO_SPEEDUP if saves_enough else MIN_SHARED_SPEEDUP
+    is_video = situation.options[TOGETHER].engine is Engine.VIDEO
+    return MIN_VIDEO_SPEEDUP if is_video and saves_enough else MIN_SHARED_SPEEDUP
 
 
 def _is_clearly_faster(situation: Situation, place: str, other: str, min_speedup: float) -> bool:

@@ -130,13 +130,14 @@ def _is_ready_to_share(state: State, plan: Plan, partner: Partner) -> bool:
 def _list_options(
     state: State, item: Queued, estimates: Estimates, pin: Pin | None, is_needed: bool, is_at_turn: bool
 ) -> dict[str, Option]:
-    """Lists all GPUs together for an image only if it is pinned there, or if ComfyUI cannot compute it."""
+    """Lists all GPUs together only if speed, a need or a pin could choose them."""
     plan = route_times.unshare(item.plan)
     engines = {HERE: Engine.COMFYUI}
     for gpu in state.household.others:
         has_ram = not estimates.exceeds_ram or plan.missing_files
         engines[gpu] = Engine.COMFYUI if state.is_direct(plan, gpu) and has_ram else Engine.AGENT
-    if state.household.others and (plan.is_video or is_needed or pin is not None and pin.place == TOGETHER):
+    is_pinned = pin is not None and pin.place == TOGETHER
+    if state.household.others and (is_needed or is_pinned or filters.allows_agents(state, plan, TOGETHER)):
         can_keep_parts = is_automatic(state, item) and not plan.remote_files and not estimates.exceeds_ram
         usual = Engine.VIDEO if plan.is_video and can_keep_parts else Engine.AGENT
         engines[TOGETHER] = pin.engine if pin and pin.place == TOGETHER and pin.engine else usual

@@ -15,6 +15,7 @@ import statistics
 from ....prompts.plan import Mode, Plan
 from ..actions import ReadEstimates
 from ..placement import schedule
+from ..placement import filters
 from ..placement.routes import MIN_SAVED_SECONDS, MIN_SHARED_SPEEDUP, MIN_SPEEDUP, Engine, Timing
 from ..placement.routing import Reading
 from ..queued import Queued
@@ -162,13 +163,13 @@ def has_run_out_of_memory(state: State, plan: Plan) -> bool:
 
 
 def has_disappointed_together(state: State, plan: Plan) -> bool:
-    """Returns whether a video on all GPUs together was much slower than estimated, or no faster than in ComfyUI."""
+    """Returns whether all GPUs together were much slower than estimated, or for a video no faster than ComfyUI."""
     estimates = find_estimates(state, make_subject(state, plan))
     timing = _time_together(state, plan, estimates)
-    if not plan.is_video or timing is None or not timing.is_measured:
+    if not filters.allows_agents(state, plan, TOGETHER) or timing is None or not timing.is_measured:
         return False
     expected = (_estimate_seconds(estimates, TOGETHER) or math.inf) * state.forecast.find_correction(plan, HERE)
-    here = _time_here(state, plan, estimates)
+    here = _time_here(state, plan, estimates) if plan.is_video else None
     return timing.seconds > min(schedule.SLOW * expected, here.seconds if here else math.inf)
 
 
@@ -206,8 +207,14 @@ def _scale_to_measurements(state: State, plan: Plan, estimates: Estimates) -> fl
 
 
 def _time_together(state: State, plan: Plan, estimates: Estimates) -> Timing | None:
-    """The mean counts, because a slow prompt is no disturbance: a new text's encoder may evict the shared model."""
+    """The mean counts, because a slow prompt is no disturbance: a new text's encoder may evict the shared model.
+
+    A slow first image does not count yet, because a replica may still have been loading.
+    """
     if (total := state.forecast.times.find(TOGETHER, plan.kind, TOTAL)) is not None:
+        expected = (_estimate_seconds(estimates, TOGETHER) or math.inf) * state.forecast.find_correction(plan, HERE)
+        if not plan.is_video and len(total.values) < TOTAL_SAMPLES and total.best > MIN_SPEEDUP * expected:
+            return Timing(expected)
         return Timing(statistics.mean(total.values), is_measured=True)
     if (estimated := _estimate_seconds(estimates, TOGETHER)) is None:
         return None
@@ -276,9 +283,14 @@ def find_change(state: State, plan: Plan, place: str, engine: Engine) -> Change:
 
 
 def list_promising(state: State, plan: Plan) -> list[str]:
-    """Returns the GPUs whose uncorrected estimate beats ComfyUI's measurement, as when ComfyUI's GPU pages."""
+    """Returns the GPUs whose uncorrected estimate beats ComfyUI's measurement, as when ComfyUI's GPU pages.
+
+    It leaves out a GPU that would not get the prompt even if it were faster.
+    """
     estimates = find_estimates(state, make_subject(state, plan))
     local_seconds = state.forecast.measure_total(plan, HERE) or 0.0
     limit = min(local_seconds / MIN_SPEEDUP, local_seconds - MIN_SAVED_SECONDS)
-    uncertain = (gpu for gpu in state.household.others if not state.forecast.is_certain(state.now, plan, gpu))
+    others = state.household.others
+    takers = (gpu for gpu in others if state.is_direct(plan, gpu) or filters.allows_agents(state, plan, gpu))
+    uncertain = (gpu for gpu in takers if not state.forecast.is_certain(state.now, plan, gpu))
     return [gpu for gpu in uncertain if (_estimate_seconds(estimates, gpu) or local_seconds) < limit]

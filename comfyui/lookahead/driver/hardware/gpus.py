@@ -112,6 +112,13 @@ def list_gpus(answer: Answer, choices: Mapping[str, bool], usage: Usage) -> tupl
     return tuple(sorted(gpus, key=lambda gpu: (gpu.node, gpu.device)))
 
 
+def list_all_gpus(answer: Answer) -> list[GPU]:
+    """Returns the GPUs of all present PCs, including ComfyUI's own. Only their names and identities are reliable."""
+    local_nodes = filter(endpoint_state.machine.is_local, answer["nodes"])
+    local = (_describe_gpu(answer, node, device, {}) for node in local_nodes for device in list_accelerators(node))
+    return [*local, *(gpu for gpu in list_gpus(answer, {}, Usage()) if not gpu.is_local)]
+
+
 def list_own_names(answer: Answer, others: Sequence[GPU]) -> frozenset[str]:
     """Returns the spellings of ComfyUI's own GPU. others is the result of list_gpus, which leaves only that GPU out."""
     taken = {name for gpu in others for name in (gpu.key, gpu.path, gpu.node)}
@@ -183,7 +190,7 @@ def _list_local(answer: Answer, choices: Mapping[str, bool], usage: Usage) -> li
             device = {**device, "other_use": ""}
         gpu = _describe_gpu(answer, each.node, device, choices)
         gpu = dataclasses.replace(gpu, uuid="" if obstacle else each.traits.uuid, direct_obstacle=obstacle)
-        gpu = dataclasses.replace(gpu, is_local=True)
+        gpu = dataclasses.replace(gpu, is_local=True, device_obstacle=obstacle if obstacle == NOT_NVIDIA else "")
         uuid = each.traits.uuid
         original = next((other for other in local[:index] if uuid and other.traits.uuid == uuid), None)
         if index in claims:  # The agent takes ComfyUI's work for that of another program.

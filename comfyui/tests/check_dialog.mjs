@@ -1,0 +1,31 @@
+// Copyright The distorch authors.
+// SPDX-License-Identifier: GPL-3.0-or-later
+
+// Prints the text of web/check.js's result for a faster shared image. The argument is the stored route.
+
+import { readFileSync } from "node:fs";
+
+const listeners = {};
+
+function element(_tag, _properties, ...children) {
+  return { append: (...more) => children.push(...more), toString: () => children.join("") };
+}
+
+function openDialog(_title, content) {
+  console.log(content.join(""));
+  return { classList: new Set() };
+}
+
+Object.assign(globalThis, {
+  api: { addEventListener: (name, listener) => Object.assign(listeners, { [name]: listener }) },
+  app: { registerExtension: (extension) => extension.setup() },
+  element,
+  openDialog,
+  readSetting: (id) => id === "route" && process.argv[2],
+  ROUTE: "route",
+  SHARE_IMAGES: "share",
+  USE_OTHER_PCS: "switch",
+});
+const source = readFileSync(new URL("../web/check.js", import.meta.url), "utf8").replace(/^import [^;]*;/gm, "");
+await import(`data:text/javascript,${encodeURIComponent(source)}`);
+listeners.distorch_check({ detail: { verdict: "Passed", rows: [{ name: "ComfyUI alone" }], offers_sharing: true } });
