@@ -78,6 +78,7 @@ class Option:
     obstacle: Clause | None = None  # Why the prompt does not fit there.
     doubt: Clause | None = None  # Why it is not worth a try if ComfyUI can compute the prompt.
     has_failed: bool = False  # That doubt is a recent failure.
+    has_failed_jobs: bool = False  # Its recent jobs for this workflow have failed.
     busy_seconds: float = 0.0  # It samples another prompt of the queue, whose work would be lost.
     memory_bytes: int = 0
 
@@ -246,9 +247,8 @@ def _choose_fitting(situation: Situation) -> Route:
     if not situation.is_required and not situation.has_failed_here:
         fitting = {place: option for place, option in fitting.items() if not option.has_failed}
     gpus = [place for place in fitting if place != TOGETHER]
-    working = [gpu for gpu in gpus if not fitting[gpu].has_failed]
-    agents = [gpu for gpu in gpus if (doubt := fitting[gpu].doubt) and doubt.reason is Reason.ONLY_AGENT]
-    place = _find_best(situation, [gpu for gpu in gpus if not fitting[gpu].doubt] or agents or working or gpus)
+    working = [gpu for gpu in gpus if not fitting[gpu].has_failed and not fitting[gpu].has_failed_jobs]
+    place = _find_best(situation, [gpu for gpu in gpus if not fitting[gpu].doubt] or working or gpus)
     if place == HERE and TOGETHER in fitting:
         place = TOGETHER
     elif place == HERE and situation.is_required:  # The cluster then waits for the absent PC, or says what would fit.

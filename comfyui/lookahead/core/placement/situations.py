@@ -157,6 +157,7 @@ def _list_options(
             obstacle=filters.check_fit(state, plan, place, estimates),
             doubt=None if place == HERE else _find_doubt(state, plan, place, engine),
             has_failed=state.backoffs.is_suspended(backoffs.identify_route(plan, place)),
+            has_failed_jobs=state.backoffs.is_suspended(backoffs.identify_work(plan, place)),
             busy_seconds=busy.get(place, 0.0),
             memory_bytes=listed.memory_bytes if listed else 0,
         )

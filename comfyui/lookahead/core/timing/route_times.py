@@ -14,8 +14,7 @@ import statistics
 
 from ....prompts.plan import Mode, Plan
 from ..actions import ReadEstimates
-from ..placement import schedule
-from ..placement import filters
+from ..placement import filters, schedule
 from ..placement.routes import MIN_SAVED_SECONDS, MIN_SHARED_SPEEDUP, MIN_SPEEDUP, Engine, Timing
 from ..placement.routing import Reading
 from ..queued import Queued
