@@ -179,7 +179,7 @@ func (f *fetching) bring(ctx context.Context) (err error) {
 
 // ask opens the source where the part ends, if there is room for the rest.
 func (f *fetching) ask(ctx context.Context) (*source, error) {
-	in, err := open(ctx, f.model, f.note.Bytes)
+	in, err := downloader{client: downloadClient()}.open(ctx, f.model, f.note.Bytes)
 	if err != nil {
 		return nil, err
 	}

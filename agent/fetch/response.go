@@ -33,14 +33,18 @@ func checkRedirect(next *http.Request, via []*http.Request) error {
 	return nil
 }
 
-// hasPlainHop reports whether one of the requests that have led to a response was without TLS.
-func hasPlainHop(resp *http.Response) bool {
-	for ; resp != nil && resp.Request != nil; resp = resp.Request.Response {
-		if resp.Request.URL.Scheme != "https" {
-			return true
-		}
+// checkSecureRedirect refuses a redirect to an address without TLS, before its request is sent.
+func checkSecureRedirect(next *http.Request, via []*http.Request) error {
+	if next.URL.Scheme != "https" {
+		return errors.New("it redirects to an address without https")
 	}
-	return false
+	return checkRedirect(next, via)
+}
+
+// isRateLimited also recognises GitHub's form, which has the status 403.
+func isRateLimited(resp *http.Response) bool {
+	return resp.StatusCode == http.StatusTooManyRequests ||
+		resp.StatusCode == http.StatusForbidden && resp.Header.Get("X-RateLimit-Remaining") == "0"
 }
 
 // isWebPage reports whether a response is a login page or an error message instead of a model. It also
@@ -68,6 +72,8 @@ type retryAfterError struct {
 func (e *retryAfterError) Error() string {
 	return fmt.Sprintf("%v; it asks for no request before %s", e.err, e.until.Format(time.TimeOnly))
 }
+
+func (e *retryAfterError) Unwrap() error { return e.err }
 
 // withRetryAfter adds the wait of a Retry-After header, in seconds or as a date, to err.
 func withRetryAfter(err error, header string, now time.Time) error {

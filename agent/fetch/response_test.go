@@ -51,20 +51,18 @@ func TestTokenStaysOnTheFirstHost(t *testing.T) {
 	}
 }
 
-func TestRedirectWithoutTLSIsNoticed(t *testing.T) {
+func TestRedirectWithoutTLSIsNotFollowed(t *testing.T) {
 	t.Parallel()
-	for middle, want := range map[string]bool{"https://files.test/b": false, "http://files.test/b": true} {
-		client := downloadClient()
-		client.Transport = roundTripFunc(func(r *http.Request) *http.Response {
-			next := map[string]string{"/a": middle, "/b": "https://files.test/c"}[r.URL.Path]
-			if next == "" {
-				return &http.Response{StatusCode: http.StatusOK, Body: http.NoBody, Request: r}
-			}
-			return &http.Response{StatusCode: http.StatusFound, Header: http.Header{"Location": {next}}, Body: http.NoBody, Request: r}
-		})
-		if resp, err := client.Get("https://hub.test/a"); err != nil || hasPlainHop(resp) != want {
-			t.Errorf("through %s: want %t, got the opposite or %v", middle, want, err)
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Path != "/first" {
+			t.Error("the redirect was followed")
+			return
 		}
+		http.Redirect(w, r, "/second", http.StatusFound)
+	}))
+	defer server.Close()
+	if _, err := Open(t.Context(), server.URL+"/first", AllHosts); err == nil || !strings.Contains(err.Error(), "without https") {
+		t.Errorf("got %v", err)
 	}
 }
 

@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"net/url"
 	"os"
@@ -26,23 +27,33 @@ const silence = time.Minute
 // source is a model's bytes from some place on.
 type source struct {
 	io.Reader
-	from, total  int64 // total 0: not known
-	end          func() error
-	isDowngraded bool // a redirect has led from https to http
+	from, total int64 // total 0: not known
+	end         func() error
 }
 
-// ErrNotFound is the cause of an error for a file that the server does not have.
-var ErrNotFound = errors.New("404 Not Found")
+var (
+	// ErrNotFound is the cause of an error for a file that the server does not have.
+	ErrNotFound = errors.New("404 Not Found")
+	// ErrRateLimited is the cause of an error for a request beyond the server's rate limit.
+	ErrRateLimited = errors.New("its rate limit is reached")
+)
 
-// Open starts the download of a file whose digest is not known. Only TLS protects it, so a redirect from https to
-// http is an error. It uses the proxies and the timeout of Fetch.
-func Open(ctx context.Context, url string) (io.ReadCloser, error) {
-	in, err := open(ctx, Model{URL: url}, 0)
+// downloader holds the rules of a download.
+type downloader struct {
+	client      *http.Client
+	acceptsText bool // otherwise HTML and JSON count as a login page
+}
+
+// Open starts the download of a file or of an API's answer, whose digest is not known. Only TLS protects it, so it
+// follows redirects only to https. It uses the proxies and the timeout of Fetch.
+func Open(ctx context.Context, url string, scope Scope) (io.ReadCloser, error) {
+	client := &http.Client{Transport: newTransport(), CheckRedirect: checkSecureRedirect}
+	if scope == PublicHosts {
+		client.Transport = publicTransport{newTransport(), net.DefaultResolver.LookupNetIP}
+	}
+	in, err := downloader{client: client, acceptsText: true}.open(ctx, Model{URL: url}, 0)
 	if err != nil {
 		return nil, err
-	}
-	if in.isDowngraded {
-		return nil, errors.Join(fmt.Errorf("%s redirects to an address without https", shown(url)), in.Close())
 	}
 	return in, nil
 }
@@ -50,7 +61,7 @@ func Open(ctx context.Context, url string) (io.ReadCloser, error) {
 func (s *source) Close() error { return s.end() }
 
 // open gives a model from a place on or, where that cannot be, from its beginning.
-func open(ctx context.Context, m Model, from int64) (*source, error) {
+func (d downloader) open(ctx context.Context, m Model, from int64) (*source, error) {
 	u, err := url.Parse(m.URL)
 	if err != nil {
 		return nil, err
@@ -65,7 +76,7 @@ func open(ctx context.Context, m Model, from int64) (*source, error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	quiet := time.AfterFunc(silence, func() { cancel(fmt.Errorf("no data received for %v", silence)) })
 	end := func() { quiet.Stop(); cancel(nil) }
-	resp, err := ask(ctx, m, from)
+	resp, err := d.ask(ctx, m, from)
 	if err != nil {
 		end()
 		return nil, err
@@ -79,7 +90,6 @@ func open(ctx context.Context, m Model, from int64) (*source, error) {
 		}
 		return n, err
 	})
-	s.isDowngraded = u.Scheme == "https" && hasPlainHop(resp)
 	if resp.StatusCode == http.StatusPartialContent {
 		s.from = from
 	}
@@ -93,20 +103,28 @@ func open(ctx context.Context, m Model, from int64) (*source, error) {
 // the only connections that do. It reads the variables itself, because the program turns off
 // http.ProxyFromEnvironment.
 func downloadClient() *http.Client {
-	base, ok := http.DefaultTransport.(*http.Transport)
-	if !ok {
-		return http.DefaultClient
+	return &http.Client{Transport: newTransport(), CheckRedirect: checkRedirect}
+}
+
+func newTransport() *http.Transport {
+	t := &http.Transport{}
+	if base, ok := http.DefaultTransport.(*http.Transport); ok {
+		t = base.Clone()
 	}
 	proxy := httpproxy.FromEnvironment().ProxyFunc()
-	t := base.Clone()
-	t.DialContext = network.Dialer{Timeout: 30 * time.Second, KeepAlive: 30 * time.Second}.DialContext // as the default
+	t.DialContext = newDialer().DialContext
 	t.Proxy = func(r *http.Request) (*url.URL, error) { return proxy(r.URL) }
 	t.DisableKeepAlives = true // the client makes one request
-	return &http.Client{Transport: t, CheckRedirect: checkRedirect}
+	return t
+}
+
+// newDialer returns a dialer with the timeouts of http.DefaultTransport.
+func newDialer() network.Dialer {
+	return network.Dialer{Timeout: 30 * time.Second, KeepAlive: 30 * time.Second}
 }
 
 // ask requests a model from a place on, and all of it where there is nothing behind that.
-func ask(ctx context.Context, m Model, from int64) (*http.Response, error) {
+func (d downloader) ask(ctx context.Context, m Model, from int64) (*http.Response, error) {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, m.URL, http.NoBody)
 	if err != nil {
 		return nil, err
@@ -121,7 +139,7 @@ func ask(ctx context.Context, m Model, from int64) (*http.Response, error) {
 	if from > 0 {
 		req.Header.Set("Range", fmt.Sprintf("bytes=%d-", from))
 	}
-	resp, err := downloadClient().Do(req)
+	resp, err := d.client.Do(req)
 	if err != nil {
 		if e, ok := errors.AsType[*url.Error](err); ok { // it has the whole URL
 			err = e.Err
@@ -129,7 +147,7 @@ func ask(ctx context.Context, m Model, from int64) (*http.Response, error) {
 		return nil, fmt.Errorf("%s: %w", shown(m.URL), err)
 	}
 	began := fmt.Sprintf("bytes %d-", from)
-	isPage := resp.StatusCode == http.StatusOK && isWebPage(resp)
+	isPage := resp.StatusCode == http.StatusOK && !d.acceptsText && isWebPage(resp)
 	switch {
 	case resp.StatusCode == http.StatusOK && !isPage,
 		resp.StatusCode == http.StatusPartialContent && strings.HasPrefix(resp.Header.Get("Content-Range"), began):
@@ -142,9 +160,11 @@ func ask(ctx context.Context, m Model, from int64) (*http.Response, error) {
 	case isPage:
 		return nil, fmt.Errorf("%s answers with a web page instead of the file: check that the URL is a download link, and that the access token is valid", shown(m.URL))
 	case from > 0 && (resp.StatusCode == http.StatusRequestedRangeNotSatisfiable || resp.StatusCode == http.StatusPartialContent):
-		return ask(ctx, m, 0)
+		return d.ask(ctx, m, 0)
 	case resp.StatusCode == http.StatusNotFound:
 		return nil, fmt.Errorf("%s answers %w", shown(m.URL), ErrNotFound)
+	case isRateLimited(resp):
+		return nil, withRetryAfter(fmt.Errorf("%s answers %s: %w", shown(m.URL), resp.Status, ErrRateLimited), resp.Header.Get("Retry-After"), time.Now())
 	case resp.StatusCode == http.StatusUnauthorized || resp.StatusCode == http.StatusForbidden:
 		return nil, fmt.Errorf("%s answers %s: the access token is missing or not accepted", shown(m.URL), resp.Status)
 	}

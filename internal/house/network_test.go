@@ -23,7 +23,6 @@ var outsideTheProduct = []string{"bench", "test", "tools", "internal/base/netns"
 // socketExceptions lists the uses outside internal/base/network, with the reason. It may only shrink.
 var socketExceptions = map[string]string{
 	"agent/engine/torch net.ListenConfig":   "the worker is a child process",
-	"agent/fetch http.DefaultClient":        "only if the program has replaced http.DefaultTransport",
 	"cmd/internal/client grpc.NewClient":    "it has several addresses, and dials them through the seam",
 	"store transport.NewListenerWithOpts":   "etcd's members dial each other on real sockets",
 	"transport net.DialUnix":                "passes shared memory between processes",

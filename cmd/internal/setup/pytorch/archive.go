@@ -26,15 +26,15 @@ const (
 
 var errUnsafeArchive = errors.New("the archive is too large, or has an unexpected layout")
 
-func (p Plan) openURL(ctx context.Context, url string) (io.ReadCloser, error) {
+func (p Plan) openURL(ctx context.Context, url string, scope fetch.Scope) (io.ReadCloser, error) {
 	if p.open != nil {
-		return p.open(ctx, url)
+		return p.open(ctx, url, scope)
 	}
-	return fetch.Open(ctx, url)
+	return fetch.Open(ctx, url, scope)
 }
 
 func (p Plan) downloadComfyUI(ctx context.Context, c ComfyUI) error {
-	err := p.downloadArchive(ctx, recipe.Repository+"/archive/refs/tags/v"+c.Version+".zip", c.source(), true)
+	err := p.downloadArchive(ctx, recipe.Repository+"/archive/refs/tags/v"+c.Version+".zip", fetch.AllHosts, c.source(), true)
 	if errors.Is(err, fetch.ErrNotFound) {
 		return fmt.Errorf("%s has no release %s. Update the other PC's ComfyUI to a release, and try again", recipe.Repository, c.Version)
 	}
@@ -45,11 +45,11 @@ func (p Plan) downloadComfyUI(ctx context.Context, c ComfyUI) error {
 }
 
 // downloadArchive unpacks a zip archive into a new folder. With hasTopFolder, it unpacks the archive's only folder.
-func (p Plan) downloadArchive(ctx context.Context, url, folder string, hasTopFolder bool) error {
+func (p Plan) downloadArchive(ctx context.Context, url string, scope fetch.Scope, folder string, hasTopFolder bool) error {
 	if err := p.requireSpace(0); err != nil {
 		return err
 	}
-	body, err := p.openURL(ctx, url)
+	body, err := p.openURL(ctx, url, scope)
 	if err != nil {
 		return err
 	}

@@ -129,9 +129,10 @@ func (p Plan) buildComfyUI(ctx context.Context, c *ComfyUI, report func(screen.P
 	if err := p.downloadComfyUI(ctx, *c); err != nil {
 		return err
 	}
+	history := &historyCheck{plan: p}
 	for i, pack := range c.Packs {
 		report(screen.Progress{Done: int64(i), Total: int64(len(c.Packs)), Text: "Downloading " + pack.Folder()})
-		if err := c.skipIfUnusable(pack, p.downloadPack(ctx, pack, c.packFolder(pack.Folder()))); err != nil {
+		if err := c.skipIfUnusable(pack, p.downloadPack(ctx, pack, c.packFolder(pack.Folder()), history)); err != nil {
 			return err
 		}
 	}

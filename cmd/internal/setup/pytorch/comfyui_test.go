@@ -21,6 +21,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/fstest"
 
@@ -36,12 +37,20 @@ type internet struct {
 	*httptest.Server
 	t     *testing.T
 	files sync.Map // by host, path and query
+	// gitHubQuota is the number of requests that GitHub's API still answers.
+	gitHubQuota atomic.Int32
 }
 
 func newInternet(t *testing.T) *internet {
 	n := &internet{t: t}
 	n.Server = httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if content, ok := n.files.Load(r.URL.RequestURI()[1:]); ok {
+		if strings.HasPrefix(r.URL.Path, "/api.") {
+			w.Header().Set("Content-Type", "application/json")
+		}
+		if strings.HasPrefix(r.URL.Path, "/api.github.com/") && n.gitHubQuota.Add(-1) < 0 {
+			w.Header().Set("X-RateLimit-Remaining", "0")
+			w.WriteHeader(http.StatusForbidden)
+		} else if content, ok := n.files.Load(r.URL.RequestURI()[1:]); ok {
 			w.Write(content.([]byte))
 		} else {
 			http.NotFound(w, r)
@@ -51,8 +60,12 @@ func newInternet(t *testing.T) *internet {
 	return n
 }
 
-func (n *internet) open(ctx context.Context, url string) (io.ReadCloser, error) {
-	return fetch.Open(ctx, n.URL+"/"+strings.TrimPrefix(url, "https://"))
+// open treats every host as public, except nas.test.
+func (n *internet) open(ctx context.Context, url string, scope fetch.Scope) (io.ReadCloser, error) {
+	if !strings.HasPrefix(url, "https://nas.test/") {
+		scope = fetch.AllHosts
+	}
+	return fetch.Open(ctx, n.URL+"/"+strings.TrimPrefix(url, "https://"), scope)
 }
 
 // publish serves an archive of files, given as names and contents. A content that begins with -> is a link.
@@ -194,7 +207,7 @@ func TestFailedUpdateKeepsTheInstallation(t *testing.T) {
 	f.publishComfyUI("0.51.0")
 
 	offline, full := p, p
-	offline.open = func(context.Context, string) (io.ReadCloser, error) { return nil, errors.New("no route") }
+	offline.open = func(context.Context, string, fetch.Scope) (io.ReadCloser, error) { return nil, errors.New("no route") }
 	expectError(t, offline.InstallComfyUI(t.Context(), next, ignoreProgress), "cannot download ComfyUI 0.51.0. Check the internet")
 	full.readSpace = func(string) (int64, int64, error) { return 1e8, 1e12, nil }
 	expectError(t, full.InstallComfyUI(t.Context(), next, ignoreProgress), "Free at least 400")

@@ -7,6 +7,7 @@ import (
 	"context"
 
 	"github.com/distorch/distorch/agent/device"
+	"github.com/distorch/distorch/agent/fetch"
 	"github.com/distorch/distorch/cmd/internal/setup/recipe"
 	"github.com/distorch/distorch/cmd/internal/setup/screen"
 	"github.com/distorch/distorch/internal/base/diskspace"
@@ -14,10 +15,13 @@ import (
 
 // EnsureComfyUI returns an installation of a recipe with the running program's node pack. It uses the network only if
 // the current installation has another recipe. No guest child may be running.
+//
+// The recipe must come from the operator's settings, because its packs may be on private hosts.
 func EnsureComfyUI(ctx context.Context, r recipe.Recipe, report func(screen.Progress)) (_ ComfyUI, err error) {
 	if c := InspectComfyUI(); c.ID() != r.ID() {
 		var p Plan
 		if p, err = NewPlan(device.Discover(ctx, device.Options{}), Versions{}); err == nil {
+			p.packScope = fetch.AllHosts
 			err = p.InstallComfyUI(ctx, r, report)
 		}
 	} else if !c.HasCurrentPack() {

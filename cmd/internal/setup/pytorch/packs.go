@@ -24,8 +24,8 @@ import (
 
 const (
 	registryAPI = "https://api.comfy.org"
-	// maxAnswerBytes limits the Registry's description of one version.
-	maxAnswerBytes = 1 << 20
+	// maxAnswerBytes limits an API's answer. GitHub's comparisons include patches.
+	maxAnswerBytes = 16 << 20
 )
 
 // The fixes for a pack that is left out.
@@ -56,13 +56,22 @@ func (c ComfyUI) listKeptPacks() []recipe.Pack {
 	return slices.DeleteFunc(slices.Clone(c.Packs), func(pack recipe.Pack) bool { return c.Skipped[pack.Folder()] != "" })
 }
 
-// downloadPack unpacks a pack into a new folder, and compares its digest. None of its code runs.
-func (p Plan) downloadPack(ctx context.Context, pack recipe.Pack, folder string) error {
+// downloadPack unpacks a pack into a new folder, and verifies its digest and its origin. None of its code runs.
+func (p Plan) downloadPack(ctx context.Context, pack recipe.Pack, folder string, history *historyCheck) error {
 	address, err := p.findArchive(ctx, pack)
 	if err == nil {
-		err = p.downloadArchive(ctx, address, folder, pack.IsFromGit())
+		err = p.downloadArchive(ctx, address, p.packScope, folder, pack.IsFromGit())
+	}
+	if err == nil {
+		err = history.verify(ctx, pack)
 	}
 	switch {
+	case errors.Is(err, errForeignCommit):
+		return unusableError("has a commit that is not on its repository's default branch, and may be a fork's; " + sendersFix)
+	case errors.Is(err, fetch.ErrRateLimited):
+		return unusableError("could not be downloaded and verified within its server's rate limit; add the packs again in an hour")
+	case errors.Is(err, fetch.ErrPrivateHost):
+		return unusableError("is on a host in a private network; " + sendersFix)
 	case errors.Is(err, fetch.ErrNotFound):
 		return unusableError("is not public at its source in that version; " + sendersFix)
 	case errors.Is(err, zip.ErrFormat), errors.Is(err, errUnsafeArchive):
@@ -87,19 +96,24 @@ func (p Plan) findArchive(ctx context.Context, pack recipe.Pack) (string, error)
 	if pack.IsFromGit() {
 		return fmt.Sprintf("%s/archive/%s.zip", pack.Source, pack.Revision), nil
 	}
-	body, err := p.openURL(ctx, fmt.Sprintf("%s/nodes/%s/install?version=%s", registryAPI, pack.Source, url.QueryEscape(pack.Revision)))
-	if err != nil {
-		return "", err
-	}
-	defer body.Close()
 	var answer struct{ DownloadURL string }
-	if err := json.NewDecoder(io.LimitReader(body, maxAnswerBytes)).Decode(&answer); err != nil {
+	if err := p.readAnswer(ctx, fmt.Sprintf("%s/nodes/%s/install?version=%s", registryAPI, pack.Source, url.QueryEscape(pack.Revision)), &answer); err != nil {
 		return "", err
 	}
 	if !strings.HasPrefix(answer.DownloadURL, "https://") {
 		return "", errUnsafeArchive
 	}
 	return answer.DownloadURL, nil
+}
+
+// readAnswer decodes the JSON of an API whose host the program fixes.
+func (p Plan) readAnswer(ctx context.Context, address string, answer any) error {
+	body, err := p.openURL(ctx, address, fetch.AllHosts)
+	if err != nil {
+		return err
+	}
+	defer body.Close()
+	return json.NewDecoder(io.LimitReader(body, maxAnswerBytes)).Decode(answer)
 }
 
 // digestPack returns the digest of a pack's Python files, by which a guest child compares packs. It must equal

@@ -17,6 +17,7 @@ import (
 	"strings"
 
 	"github.com/distorch/distorch/agent/device"
+	"github.com/distorch/distorch/agent/fetch"
 	"github.com/distorch/distorch/internal/base/diskspace"
 	"github.com/distorch/distorch/internal/base/pyinstall"
 )
@@ -54,9 +55,10 @@ type Plan struct {
 	candidates []candidate // best first
 	readSpace  func(dir string) (free, total int64, err error)
 	usesCPU    bool
+	packScope  fetch.Scope // the hosts that packs may come from
 
 	// Tests replace the downloads of archives, and the programs. Nil means the real ones.
-	open    func(ctx context.Context, url string) (io.ReadCloser, error)
+	open    func(ctx context.Context, url string, scope fetch.Scope) (io.ReadCloser, error)
 	execute func(*exec.Cmd) ([]byte, error)
 }
 

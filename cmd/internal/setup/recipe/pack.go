@@ -19,11 +19,14 @@ const word = `[A-Za-z0-9](?:[\w.-]{0,98}\w)?`
 
 var (
 	// addressPattern excludes logins, queries, IP addresses and hosts without a domain.
-	addressPattern  = regexp.MustCompile(`^https://(?:[A-Za-z0-9-]{1,63}\.){1,5}[A-Za-z]{2,63}(?::\d{1,5})?(?:/` + word + `){2,5}$`)
-	wordPattern     = regexp.MustCompile(`^` + word + `$`)
-	commitPattern   = regexp.MustCompile(`^(?:[0-9a-f]{40}|[0-9a-f]{64})$`)
-	revisionPattern = regexp.MustCompile(`^\d[\w.+-]{0,63}$`)
-	digestPattern   = regexp.MustCompile(`^[0-9a-f]{64}$`)
+	addressPattern = regexp.MustCompile(`^https://(?:[A-Za-z0-9-]{1,63}\.){1,5}[A-Za-z]{2,63}(?::\d{1,5})?(?:/` + word + `){2,5}$`)
+	// gitHubHostPattern matches every host that serves the files of GitHub's forks.
+	gitHubHostPattern = regexp.MustCompile(`(?i)^https://(?:[^/]+\.)?github(?:usercontent)?\.com[:/]`)
+	gitHubPattern     = regexp.MustCompile(`(?i)^https://(?:www\.)?github\.com(?::443)?/([^/]+/[^/]+)$`)
+	wordPattern       = regexp.MustCompile(`^` + word + `$`)
+	commitPattern     = regexp.MustCompile(`^(?:[0-9a-f]{40}|[0-9a-f]{64})$`)
+	revisionPattern   = regexp.MustCompile(`^\d[\w.+-]{0,63}$`)
+	digestPattern     = regexp.MustCompile(`^[0-9a-f]{64}$`)
 )
 
 // Pack is one version of a node pack.
@@ -53,6 +56,14 @@ func (p Pack) String() string {
 // IsFromGit reports whether the source is a repository, instead of the Registry.
 func (p Pack) IsFromGit() bool { return addressPattern.MatchString(p.Source) }
 
+// GitHubRepository returns OWNER/REPOSITORY for a valid pack on GitHub, and otherwise "".
+func (p Pack) GitHubRepository() string {
+	if match := gitHubPattern.FindStringSubmatch(p.Source); match != nil {
+		return match[1]
+	}
+	return ""
+}
+
 // Folder returns the pack's name in custom_nodes.
 func (p Pack) Folder() string { return path.Base(p.Source) }
 
@@ -60,6 +71,10 @@ func (p Pack) check() error {
 	switch isFromGit := p.IsFromGit(); {
 	case !isFromGit && !wordPattern.MatchString(p.Source):
 		return errors.New("has neither a repository's https address nor an id in Comfy's Registry")
+	case strings.HasSuffix(strings.ToLower(p.Source), ".git"): // Each parser strips one, and would change the source.
+		return errors.New("has a name that ends in .git")
+	case gitHubHostPattern.MatchString(p.Source) && p.GitHubRepository() == "":
+		return errors.New("has an address at GitHub that is not a repository's")
 	case isFromGit && !commitPattern.MatchString(p.Revision):
 		return errors.New("has no full commit hash")
 	case !isFromGit && !revisionPattern.MatchString(p.Revision):
