@@ -87,7 +87,7 @@ func PlanTorch(ctx context.Context, o Options) (pytorch.Plan, error) {
 }
 
 func (s *localSystem) installComfyUI(ctx context.Context, r recipe.Recipe, report func(screen.Progress)) error {
-	if err := s.claim(torchClaim); err != nil {
+	if err := s.claimNewEnvironment(); err != nil {
 		return err
 	}
 	return s.torchPlan.InstallComfyUI(ctx, r, report)

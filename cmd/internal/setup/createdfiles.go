@@ -73,6 +73,15 @@ const (
 
 func (s *localSystem) claim(name string) error { return writeJSON(s.folder(), name, true) }
 
+// claimNewEnvironment precedes an installation. It leaves an existing environment to the command or the data directory
+// that created it.
+func (s *localSystem) claimNewEnvironment() error {
+	if pytorch.Inspect().IsOurs {
+		return nil
+	}
+	return s.claim(torchClaim)
+}
+
 // findPaths returns the group's existing entries.
 func (g fileGroup) findPaths(dataDir string) (paths []string) {
 	if !isDataDir(dataDir) {

@@ -20,6 +20,9 @@ import (
 // surveyInterval is how often a sharing PC compares its ComfyUI with the first PC's.
 const surveyInterval = 10 * time.Second
 
+// firstReportInterval is how often a consent that waits for the first PC's report looks for it.
+const firstReportInterval = 2 * time.Second
+
 // survey holds the ComfyUIs that a sharing PC compares.
 type survey struct {
 	sender recipe.Report   // its Version is empty while it is unknown
@@ -101,13 +104,18 @@ func (m *manager) propose(ctx context.Context, r recipe.Recipe, d flow.Dialog) {
 	m.update(ctx, func(f *flow.Facts) { f.Dialog, m.proposed = d, r })
 }
 
-// askToInstallTorch shows the first consent of a PC without PyTorch. It includes ComfyUI if its version is known.
+// askToInstallTorch shows the first consent of a PC without PyTorch. It adds ComfyUI as soon as the first PC has
+// reported its version, and blocks until then or until ctx ends.
 func (m *manager) askToInstallTorch(ctx context.Context, items []string) {
 	d := flow.Dialog{Step: flow.AskingToInstall, Items: items}
-	if version := m.takeSurvey(ctx).sender.Version; version != "" {
-		m.propose(ctx, recipe.Recipe{Version: version}, d)
-	} else {
-		m.show(ctx, d)
+	for {
+		if version := m.takeSurvey(ctx).sender.Version; version != "" {
+			m.propose(ctx, recipe.Recipe{Version: version}, d)
+			return
+		}
+		if m.show(ctx, d); !backoff.Sleep(ctx, firstReportInterval) {
+			return
+		}
 	}
 }
 

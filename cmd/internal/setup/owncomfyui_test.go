@@ -53,6 +53,31 @@ func TestOneClickInstallsComfyUI(t *testing.T) {
 	})
 }
 
+func TestLateReportAddsComfyUIToTheFirstConsent(t *testing.T) {
+	simulate(t, fakeState{inviters: onlyDen, torchPlan: []string{"3 GB"}}, func(t *testing.T, pc *fakePC) {
+		u := pc.open(nil)
+		u.click("Share this GPU", screen.Confirming, "")
+		u.click("The digits match", screen.Consent, "Install PyTorch")
+		pc.report("0.50.0")
+		u.see(screen.Consent, "ComfyUI 0.50.0")
+		u.click("Install ComfyUI", screen.Ready, "own ComfyUI 0.50.0")
+	})
+}
+
+func TestOnlyANewEnvironmentIsClaimed(t *testing.T) {
+	home := t.TempDir()
+	t.Setenv("HOME", home)
+	t.Setenv("USERPROFILE", home)
+	for _, isNew := range []bool{true, false} {
+		s := newLocalSystem(t)
+		// Without a plan, both fail before their first download.
+		s.installTorch(t.Context(), nil)
+		s.installComfyUI(t.Context(), recipe.Recipe{Version: "0.50.0"}, nil)
+		requireEqual(t, "the claim", exists(s.folder(), torchClaim), isNew)
+		requireEqual(t, "error", os.MkdirAll(filepath.Join(pytorch.Inspect().Dir, ".distorch"), 0o755), nil)
+	}
+}
+
 func TestConsentToPacks(t *testing.T) {
 	owners := &ComfyUI{Python: os.Args[0], GuestCommand: []string{"python", "program.py"}}
 	simulate(t, fakeState{inviters: onlyDen, clusterID: "first"}, func(t *testing.T, pc *fakePC) {

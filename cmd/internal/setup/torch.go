@@ -63,7 +63,7 @@ func awaitFirstNode(ctx context.Context, list func() (*pb.ListNodesResponse, err
 }
 
 func (s *localSystem) installTorch(ctx context.Context, report func(screen.Progress)) error {
-	if err := s.claim(torchClaim); err != nil {
+	if err := s.claimNewEnvironment(); err != nil {
 		return err
 	}
 	return s.torchPlan.Install(ctx, report)
