@@ -29,21 +29,22 @@ that CLIENT has reported, and prints the settings with which the agent runs that
 client's jobs. CLIENT is the name of its token. The default is that of a PC that was
 paired in ComfyUI's tab.
 
-It installs only with --yes, into ~/distorch-python, and never changes a ComfyUI of
-yours. Add the settings to the agent's configuration, and restart the agent. An agent
-with these settings also installs what is missing by itself.
+The list ends with its ID. With --confirm and that ID, the command installs the list
+into ~/distorch-python, unless the client has changed it. It never changes a ComfyUI
+of yours. Add the settings to the agent's configuration, and restart the agent. An
+agent with these settings also installs what is missing by itself.
 
 With --packs it includes the client's node packs, from their public sources. A node
 pack can run any code on this machine.`,
 		Example: `# List what the client studio needs, with its node packs.
 distorch comfy guest studio --packs
 
-# Install it.
-distorch comfy guest studio --packs --yes`,
+# Install the list that has this ID.
+distorch comfy guest studio --packs --confirm 3f2a9c0d5e7b41868a1c2d3e4f506172`,
 		Args: cmdutil.Args(0, "CLIENT"),
 	}
 	withPacks := cmd.Flags().Bool("packs", false, "include the client's node packs")
-	isConfirmed := cmd.Flags().Bool("yes", false, "install what the command lists")
+	confirmedID := cmd.Flags().String("confirm", "", "install the list that has this `ID`")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		cfg, log, err := env.LoadConfig(cmd)
 		if err != nil {
@@ -62,12 +63,10 @@ distorch comfy guest studio --packs --yes`,
 			return err
 		}
 		listDownloads(env.Stderr, report, plan.ComfyUIItems())
-		if *isConfirmed {
-			if err := installGuest(cmd.Context(), env.Stderr, plan, report.Recipe); err != nil {
-				return err
-			}
-		} else {
-			fmt.Fprintln(env.Stderr, "Nothing was installed. To install it, repeat the command with --yes.")
+		if err := installIfConfirmed(env.Stderr, report.Recipe, *confirmedID, func(r recipe.Recipe) error {
+			return installGuest(cmd.Context(), env.Stderr, plan, r)
+		}); err != nil {
+			return err
 		}
 		return printSettings(env.Stdout, report.Recipe, client)
 	}
@@ -84,6 +83,18 @@ func listDownloads(w io.Writer, report recipe.Report, further []string) {
 	if len(report.Packs) > 0 {
 		fmt.Fprintln(w, recipe.PackWarning)
 	}
+}
+
+// installIfConfirmed requires the recipe's ID, because the client can change its report after the owner has read it.
+func installIfConfirmed(w io.Writer, r recipe.Recipe, confirmedID string, install func(recipe.Recipe) error) error {
+	switch confirmedID {
+	case r.ID():
+		return install(r)
+	case "":
+		fmt.Fprintf(w, "Nothing was installed. To install this list, repeat the command with --confirm %s\n", r.ID())
+		return nil
+	}
+	return fmt.Errorf("nothing was installed, because this is not the list that you confirmed; read it, and repeat the command with --confirm %s", r.ID())
 }
 
 func installGuest(ctx context.Context, w io.Writer, plan pytorch.Plan, r recipe.Recipe) error {
