@@ -10,14 +10,20 @@ from __future__ import annotations
 
 import contextlib
 import importlib
+import io
 import os
 import runpy
 import sys
 
 STATE_MODULE = ".lookahead.state"
+OFFER_MODULE = ".driver.processes.guest_offer"  # relative to the package of STATE_MODULE
 
 
 def main() -> None:
+    # On Windows, a pipe has the ANSI code page, so a pack that prints an emoji would fail to import.
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):
+            stream.reconfigure(encoding="utf-8", errors="backslashreplace")
     sys.argv = [*sys.argv[1:], "--quick-test-for-ci"]  # With that flag, ComfyUI exits after it has imported its packs.
     sys.path.insert(0, os.path.dirname(sys.argv[0]))
     with contextlib.suppress(SystemExit):
@@ -25,7 +31,7 @@ def main() -> None:
     for name, state in list(sys.modules.items()):
         # Without hooks, the pack has written why no guest can start.
         if name.endswith(STATE_MODULE) and state.installation.hooks is not None:
-            importlib.import_module(".driver.processes.guest_offer", state.__package__).write_with_all_packs()
+            importlib.import_module(OFFER_MODULE, state.__package__).write_with_all_packs()
     sys.stderr.flush()
     os._exit(0)  # A pack's thread could keep the process alive.
 
