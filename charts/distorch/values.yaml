@@ -146,8 +146,8 @@ etcd:
 # image              image with PyTorch, if none in image.pytorch is suitable
 # program            path of distorch in that image, if it has its own, such as a build with
 #                    RDMA; otherwise the chart copies the program there
-# directJobs.clients names of the clients whose ComfyUI may send jobs to these nodes; needs `gpu`
-# directJobs.comfyui the release of ComfyUI for those jobs, such as "0.50.0". Each new pod
+# directJobs.clients  names of the clients whose ComfyUI may send jobs to these nodes; needs `gpu`
+# directJobs.comfyui  the release of ComfyUI for those jobs, such as "0.50.0". Each new pod
 #                    downloads it, and its own PyTorch, into $HOME/distorch-python.
 # directJobs.packs   node packs for it, as `distorch comfy guest CLIENT --packs` prints them.
 #                    Jobs may use their nodes. A pack can run any code in the pod.

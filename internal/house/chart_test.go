@@ -51,7 +51,7 @@ func TestChartPage(t *testing.T) {
 		if said == "" {
 			t.Errorf("values.yaml: %s has no comment", key.Value)
 		}
-		fmt.Fprintf(&page, "\n### `%s`\n\n%s", key.Value, written(said))
+		fmt.Fprintf(&page, "\n### `%s`\n\n%s", key.Value, written(t, said))
 		if !nested(value) {
 			fmt.Fprintf(&page, "\nDefault: `%s`\n", inline(t, value))
 			continue
@@ -116,7 +116,8 @@ func cell(text string) string { return strings.ReplaceAll(text, "|", `\|`) }
 
 // written is a comment as Markdown: indented paragraphs are examples, and what stands in
 // two columns is a table.
-func written(text string) string {
+func written(t *testing.T, text string) string {
+	t.Helper()
 	var out []string
 	for paragraph := range strings.SplitSeq(text, "\n\n") {
 		lines := strings.Split(paragraph, "\n")
@@ -129,6 +130,8 @@ func written(text string) string {
 			for _, line := range lines {
 				if name, said, ok := strings.Cut(line, "  "); ok && name != "" {
 					table += fmt.Sprintf(" |\n| `%s` | %s", strings.ReplaceAll(name, ", ", "`, `"), cell(strings.TrimSpace(said)))
+				} else if !ok {
+					t.Errorf("values.yaml: put two spaces after the key in %q, or indent the line", line)
 				} else {
 					table += " " + cell(strings.TrimSpace(line))
 				}
