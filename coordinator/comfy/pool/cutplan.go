@@ -203,6 +203,9 @@ func (p *Pool) planCut(pr *comfy.Prompt, workers []*worker, unsplit error) (*cut
 		return nil, unsplit
 	}
 	parts, err := cut.Partition(pl.problem(workers))
+	if err == nil && len(parts) > 1 {
+		err = pl.checkHandlers(workers)
+	}
 	if err == nil {
 		return &cutPlan{planner: pl, parts: parts}, nil
 	}

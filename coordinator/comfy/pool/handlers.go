@@ -124,6 +124,36 @@ func (p *Pool) findStartingWorkers(pr *comfy.Prompt) []*worker {
 	return nil
 }
 
+// checkHandlers returns an error if a split would hide other nodes from a prompt handler that has not run yet. A pack's
+// node without any link, such as Global Seed, can act on them only through its handler. The pool's lock is held.
+func (pl *planner) checkHandlers(workers []*worker) error {
+	isLinked := map[string]bool{}
+	for id, n := range pl.graph.nodes {
+		for _, m := range n.inputs.Members() {
+			if from, _, ok := parseLink(m.Value); ok {
+				isLinked[id], isLinked[from] = true, true
+			}
+		}
+	}
+	names := pl.pool.unevenness().names
+	for _, id := range pl.graph.ids {
+		class := pl.graph.nodes[id].class
+		isWithoutHandler := func(w *worker) bool {
+			report, hasReport := w.stateReports[class]
+			return hasReport && !report.HasPromptHandler
+		}
+		isPending := func(w *worker) bool {
+			pack := names.translate(w.packOf(class))
+			return pack != "" && pack != modelStatePack && !slices.Contains(pl.demand.Handled, pack)
+		}
+		if !isLinked[id] && slices.ContainsFunc(workers, isPending) && !slices.ContainsFunc(workers, isWithoutHandler) {
+			return fmt.Errorf("node %s (%s) has no links and may change other nodes, so the prompt cannot be split among workers; "+
+				"let one worker run all its nodes, or remove that node", id, class)
+		}
+	}
+	return nil
+}
+
 // findHandlerPacks returns the packs of the classes that may have a handler which distorch's pack can run. A class
 // without a report counts. The pool's lock is held.
 func (w *worker) findHandlerPacks(classes []string, names packNames) (packs []string) {

@@ -186,3 +186,19 @@ func TestHandledPromptNeverRunsWithoutTheNodePack(t *testing.T) {
 		t.Errorf("the candidates are %q (%v)", got, err)
 	}
 }
+
+func TestSplitHidesNoNodeFromAPendingHandler(t *testing.T) {
+	p := started(t, Config{}, startSeedPack(t, http.StatusOK).Worker, startSeedPack(t, http.StatusOK).Worker)
+	for _, c := range []struct {
+		class     string
+		handled   []string
+		isRefused bool
+	}{{"SavePlain", nil, true}, {"SavePlain", []string{"pack"}, false}, {"SaveLoaded", nil, false}} {
+		pr := prompted(t, "p", `{"1": {"class_type": "`+c.class+`", "inputs": {}, "_meta": {"title": "Seed @a"}},
+			"2": {"class_type": "SaveLoaded", "inputs": {}, "_meta": {"title": "Image @b"}}}`)
+		pr.Assigned, pr.Handled = comfy.AssignedWorkers(pr.Graph), c.handled
+		if _, err := candidateNames(p, pr); (err != nil) != c.isRefused || err != nil && !strings.Contains(err.Error(), "node 1 (SavePlain) has no links") {
+			t.Errorf("%s after the handlers of %q: %v", c.class, c.handled, err)
+		}
+	}
+}

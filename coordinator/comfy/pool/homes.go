@@ -254,7 +254,7 @@ func (p *Pool) describeHomes(w *worker) (out []string) {
 		}
 		sentence := fmt.Sprintf("holds the state of %s: prompts with nodes such as %s run only here, in order. That node may have state, because %s", pack, name, classes[name].Cause)
 		if at := p.homes[pack].EndedAt; !at.IsZero() {
-			sentence += ". Its ComfyUI ended at " + at.Format(time.RFC3339) + ", so the state in memory has started again"
+			sentence += ". Its ComfyUI ended at " + at.Format(time.RFC3339) + ", so the state in its memory is lost"
 		}
 		out = append(out, sentence)
 	}

@@ -143,7 +143,7 @@ func TestHomeSurvivesRestarts(t *testing.T) {
 		scripted(t, cfg)
 		time.Sleep(2 * maxDelay)
 		requireCandidates(t, p, count, "b")
-		if got := strings.Join(p.State()[1].Differences, ""); strings.Count(got, "the state in memory has started again") != 1 {
+		if got := strings.Join(p.State()[1].Differences, ""); strings.Count(got, "the state in its memory is lost") != 1 {
 			t.Errorf("the list says %q", got)
 		}
 	})
@@ -293,7 +293,7 @@ func (f *countingFarm) requireOrder(t *testing.T, want string) {
 
 // splitCount returns a prompt that samples on worker b, and has a node with state.
 func splitCount(t *testing.T) *comfy.Prompt {
-	return assign(t, strings.Replace(basic, "{", `{"99": {"class_type": "SaveCount", "inputs": {"value": "split"}},`, 1), "6", "a", "3", "b")
+	return assign(t, strings.Replace(basic, "{", `{"99": {"class_type": "SaveCount", "inputs": {"value": "split", "latent": ["5", 0]}},`, 1), "6", "a", "3", "b")
 }
 
 func TestSplitPromptUnderBackpressureKeepsItsPlace(t *testing.T) {
