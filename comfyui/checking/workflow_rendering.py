@@ -17,8 +17,7 @@ from ..gain.steps import StepTimer
 from ..lookahead.core.queued import Inputs, Outputs
 from ..lookahead.driver.dispatcher import Dispatcher
 from ..lookahead.executor import local
-from ..lookahead.executor.fallback import Call
-from ..lookahead.executor.local import Evaluator
+from ..lookahead.executor.local import Call, Evaluator
 from ..lookahead.executor.replay import Replay
 from ..node_classes import quality_timer
 from ..prompts import graph

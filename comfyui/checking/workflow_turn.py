@@ -26,8 +26,7 @@ from ..lookahead.core.timing.forecast import forecast_shared_speedup
 from ..lookahead.driver import settings
 from ..lookahead.driver.dispatcher import Dispatcher
 from ..lookahead.driver.planning import catalog, files
-from ..lookahead.executor.fallback import Call
-from ..lookahead.executor.local import Evaluator, Unavailable, run_now
+from ..lookahead.executor.local import Call, Evaluator, Unavailable, run_now
 from ..lookahead.executor.turn import Turn
 from ..node_classes import quality_report
 from ..prompts import graph

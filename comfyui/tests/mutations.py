@@ -53,8 +53,11 @@ FAULTS = {
         "if True else",
         f"{WRONG_JOBS}.test_the_answers_of_a_replaced_model_are_not_used",
     ),
-    "no-fallback": Fault(
-        "executor/turn.py", "if self._fallback is None:", "if True:", f"{LOST_JOBS}.test_a_pc_is_lost_during_a_replay"
+    "no-restart": Fault(
+        "executor/turn.py",
+        "if can_return and not self._running",
+        "if False and not self._running",
+        f"{LOST_JOBS}.test_a_pc_is_lost_during_a_replay",
     ),
     "ignored-node-inputs": Fault(
         "executor/output_adoption.py",

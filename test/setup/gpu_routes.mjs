@@ -110,9 +110,9 @@ export async function outOfMemory(household) {
   const [failing, next] = household.makePrompts("sdxl", 2, steps);
   const logLength = den.readLog().length;
   await den.setGPU(`held_mib=${den.readFreeMemory()}`);
-  let rescued;
+  let restarted;
   try {
-    rescued = await expectRoute(household, failing, "elsewhere");
+    restarted = await expectRoute(household, failing, "elsewhere");
     await expectRoute(household, next, "elsewhere");
   } finally {
     await den.setGPU("held_mib=0");
@@ -121,8 +121,8 @@ export async function outOfMemory(household) {
   assert.equal(log.split("the prompt continues on attic").length - 1, 1, "only the first prompt may try den");
   den.call("/distorch/retry", {});
   const own = await withRoute(household, "here", () => expectRoute(household, failing, "here"));
-  const levels = measureRounding(own, rescued, otherSeed).toFixed(2);
-  return `the failed sampler continued on attic, ${levels} levels from ComfyUI's result, and the next prompt began there`;
+  const levels = measureRounding(own, restarted, otherSeed).toFixed(2);
+  return `the failed prompt restarted on attic, ${levels} levels from ComfyUI's result, and the next prompt began there`;
 }
 
 /** Runs a checkpoint that only attic has. attic is away for a while, and the prompt waits for it. */

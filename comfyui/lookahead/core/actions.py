@@ -52,7 +52,6 @@ class RouteChosen(Reply):
     route: Route
     is_final: bool = True  # Otherwise the sender asks again after the next event, or after a moment.
     discards_cache: bool = False  # ComfyUI's cache may have this prompt's samplings from another place.
-    excludes: tuple[str, ...] = ()  # After a lack of memory: the nodes and devices that the prompt must not use.
 
 
 @dataclass(frozen=True)

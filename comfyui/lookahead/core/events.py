@@ -343,6 +343,14 @@ class PromptBegan(Event):
 
 
 @dataclass(frozen=True)
+class PromptRestarted(Event):
+    """The running prompt begins again, with the route that was the reply to MemoryExhausted."""
+
+    item: Queued  # Its plan has Mode.SHARED if that route is together.
+    route: Route
+
+
+@dataclass(frozen=True)
 class PromptSuspended(Event):
     """The running prompt waits for an asynchronous node, and another prompt takes over."""
 
@@ -471,10 +479,11 @@ class SharingEnded(Event):
 
 @dataclass(frozen=True)
 class MemoryExhausted(Event):
-    """Asks where a node continues for which ComfyUI's GPU lacks the memory. The reply is RouteChosen or Refusal."""
+    """Asks where a prompt restarts for which ComfyUI's GPU lacks the memory. The reply is RouteChosen or Refusal."""
 
-    obstacle: str = ""  # A clause on why that node cannot start again.
+    obstacle: str = ""  # A clause on why it cannot restart.
     waited_seconds: float = 0.0
+    agent_obstacle: str = ""  # A clause on why only a child or a guest could compute the failed node.
 
 
 @dataclass(frozen=True)

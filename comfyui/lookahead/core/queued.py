@@ -131,7 +131,6 @@ class Running:
     has_freed_memory: bool = False  # ComfyUI has evicted weights for the child that prepares a guest's job.
     has_had_job_before: bool = False  # A job for it had begun before its turn.
     has_exhausted_memory: bool = False  # Of ComfyUI's GPU.
-    is_rescued: bool = False  # It has continued on other GPUs after that.
     wanted: dict[str, Origin] = dataclasses.field(default_factory=dict)  # See pins.list_wanted.
     origins: dict[str, Origin] = dataclasses.field(default_factory=dict)  # By the samplers that have ended.
     members: dict[str, set[str]] = dataclasses.field(default_factory=dict)  # By sampler: the GPUs that have answered.

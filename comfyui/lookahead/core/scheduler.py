@@ -10,7 +10,7 @@ from typing import Any
 
 from . import cluster_events, events, queue_events, turn_events
 from .actions import Action
-from .placement import chosen, partners, placements, route_events, route_rescue
+from .placement import chosen, partners, placements, route_events
 from .queued import Running
 from .retries import recovery
 from .state import State
@@ -76,7 +76,8 @@ TURN_HANDLERS: dict[type[events.Event], Callable[[State, Running, Any], None]] =
     events.RowsMissing: partners.decide_wait,
     events.SharingEnded: partners.end,
     events.SamplingEnded: route_learning.note_sampling,
-    events.MemoryExhausted: route_rescue.rescue,
+    events.MemoryExhausted: route_events.choose_after_exhaustion,
+    events.PromptRestarted: turn_events.restart,
     events.ForwardsCounted: route_learning.record_forwards,
     events.AnswerMissing: turn_events.decide_wait,
     events.ForwardDiffered: turn_events.decide_after_miss,

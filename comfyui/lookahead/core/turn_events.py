@@ -11,7 +11,7 @@ from ..reasons import Reason
 from . import events
 from .actions import Choice, ComputeInputs, ExpectQueue
 from .placement import binding, choices, explanations, inputs, partners, route_events, situations, waiting
-from .placement.routes import Cause
+from .placement.routes import Cause, name_place
 from .queued import EVERY_GPU, INSTANT_SECONDS, Queued, Running
 from .records import Record
 from .retries import backoffs, stalls
@@ -66,6 +66,31 @@ def begin(state: State, event: events.PromptBegan) -> None:
     ownership.begin_prompt(state, state.running)
     if not state.jobs and not state.queue_length:  # A binding of the last queue may be left.
         binding.bind(state, "")
+    state.outbox.tick_soon()
+
+
+def restart(state: State, running: Running, event: events.PromptRestarted) -> None:
+    """Gives a prompt a new turn after a lack of memory. Its finished samplers keep their origins."""
+    partners.drop_job(state, running, "its prompt has run out of memory")
+    if running.job is not None:
+        jobs.drop(state, running.job, "its prompt has run out of memory")
+    state.turn_changes += 1
+    state.running = Running(
+        event.item,
+        Pace(state.now),
+        running.began,
+        running.local_reason,
+        event.route,
+        wanted=running.wanted,
+        origins=running.origins,
+        members={node: gpus for node, gpus in running.members.items() if node in running.origins},
+    )
+    _set_latest(state, event.item)
+    state.own_models = Loaded()
+    state.notes.report(Reason.CONTINUES_ELSEWHERE(place=name_place(event.route.place)))
+    route_events.remember(state, state.running)
+    idle_jobs.cancel_unwanted(state)
+    ownership.begin_prompt(state, state.running)
     state.outbox.tick_soon()
 
 
@@ -193,7 +218,7 @@ def note_step(state: State, running: Running, event: events.StepMade) -> None:
         member = HERE if gpu is None or gpu.is_local and name == gpu.node != gpu.name else gpu.name
         running.members.setdefault(event.sampler, set()).add(member)
     running.pace.record_step(state.now, event.sampler, event.value, event.total, plan.steps_at_once)
-    if not running.is_rescued and not running.has_divided_steps:
+    if not running.has_divided_steps:
         state.forecast.record_pace(plan, running.gpu, running.pace)
     if running.pace.done <= (2 if state.window else 1):  # The second step gives a speed. Regular ticks follow.
         state.outbox.tick_soon()
@@ -288,7 +313,7 @@ def _make_record(state: State, running: Running, event: events.PromptEnded) -> R
 
 
 def _learn_times(state: State, running: Running, event: events.PromptEnded) -> None:
-    if not event.is_success or event.fallback_reason or running.is_rescued or running.has_divided_steps:
+    if not event.is_success or event.fallback_reason or running.has_divided_steps:
         return
     plan = running.item.plan
     if not running.is_delegated or running.gpu and running.taken_job is None:

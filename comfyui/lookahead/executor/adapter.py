@@ -7,6 +7,9 @@ Since ComfyUI 0.48, each prompt is a task on the execution thread's event loop. 
 are in flight, but only one runs nodes at a time: another one takes over while it waits for an asynchronous node. The
 adapter turns that into one *active* follower, and suspends the others.
 
+A follower may interrupt its prompt for a restart. The adapter then calls the executor again, and joins both runs, so
+that clients and the history see one.
+
 ComfyUI's public callbacks cannot replace these hooks. on_prompt_start has no prompt, and on_prompt_end has no status.
 """
 
@@ -19,7 +22,7 @@ import dataclasses
 import functools
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, Protocol
 
 import comfy.model_management
@@ -28,28 +31,35 @@ import torch
 from comfy_execution import progress
 from comfy_execution.utils import current_prompt_id
 
+from ...host import interrupt as interruption
 from ...prompts.graph import Prompt
 from ..driver.execution_thread import ExecutionThread
 from ..driver.guard import logging_errors
 
 Message = tuple[str, dict[str, Any]]  # An event of the executor, and its data.
+OPENING_EVENTS = ("execution_start", "execution_cached")  # Clients get only those of a prompt's first run.
 
 
 @dataclasses.dataclass(eq=False)
 class Execution:
-    """One call of the executor. The adapter sets the last two fields when that call has returned."""
+    """One call of the executor. The adapter sets the last three fields before it leaves a follower's context."""
 
     executor: Any
     prompt: Prompt
     id: str
     extra_data: dict[str, Any]
     outputs: Sequence[str]
+    is_restarting: bool = False  # The first run has ended, and the second one follows at once.
     is_success: bool = False
     history: dict[str, Any] = dataclasses.field(default_factory=dict)  # The prompt's entry, which may be extended.
 
 
 class Follower(Protocol):
     """The pack's state for one prompt. Its methods run in that prompt's context, where the caches have its keys."""
+
+    @property
+    def wants_restart(self) -> bool:
+        """Whether it has interrupted the prompt's first run itself."""
 
     def suspend(self) -> None: ...
 
@@ -70,15 +80,17 @@ class _Flight(progress.ProgressHandler):
         self.call = call
         self.follower: Follower | None = None  # It is None while the pack begins the prompt, unknown to ComfyUI.
         self.is_cancelled = False
-        self._has_run_node = False
+        self.has_restarted = False
+        self.has_run_node = False  # In the present run.
+        self.finished: set[str] | None = None  # The nodes of its first run, once the follower has interrupted that.
         self.context: contextvars.Context
         self._activate = activate
 
     def start_handler(self, node_id: str, state: Any, prompt_id: str) -> None:
         self._activate(self)
-        if self.is_cancelled and not self._has_run_node:  # Any earlier, another prompt's API node could take the flag.
+        if self.is_cancelled and not self.has_run_node:  # Any earlier, another prompt's API node could take the flag.
             comfy.model_management.interrupt_current_processing()
-        self._has_run_node = True
+        self.has_run_node = True
 
 
 # The prompt of the calling task. It is None in a prompt that a node runs with an executor of its own.
@@ -89,7 +101,7 @@ class Adapter:
     """Only ComfyUI's execution thread uses it, except for cancelling."""
 
     def __init__(self, follow: Follow) -> None:
-        """follow returns a context that surrounds a prompt. Entering it may wait for another GPU."""
+        """follow returns a context that surrounds one run of a prompt. Entering it may wait for another GPU."""
         self._follow = follow
         self._lock = threading.Lock()  # It guards the list, and each flight's follower and is_cancelled.
         self._flights: list[_Flight] = []  # The oldest first.
@@ -121,13 +133,22 @@ class Adapter:
             **kwargs: Any,
         ) -> Any:
             call = Execution(executor, prompt, prompt_id, {} if extra_data is None else extra_data, execute_outputs)
-            is_nested = any(flight.call.executor is not executor for flight in self._flights)
-            with _entering(None) if is_nested else self._flying(call):
-                run = await execute(executor, prompt, prompt_id, call.extra_data, execute_outputs, *args, **kwargs)
-                with logging_errors():
-                    call.is_success = run.success
-                    call.history = run.history_result
-            return run
+
+            def run(outputs: Sequence[str]) -> Awaitable[Any]:
+                return execute(executor, prompt, prompt_id, call.extra_data, outputs, *args, **kwargs)
+
+            if any(flight.call.executor is not executor for flight in self._flights):  # A node runs its own prompt.
+                with _entering(None):
+                    return await run(execute_outputs)
+            with self._flying(call) as flight:
+                first = await self._run(flight, run, execute_outputs)
+                if not call.is_restarting:
+                    return first
+                flight.has_restarted = True
+                second = await self._run(flight, run, _list_unfinished_outputs(flight, first))
+            with logging_errors():
+                _join_runs(first, second)
+            return second
 
         @functools.wraps(add_message)
         def pass_message(executor: Any, run: Any, event: str, data: Any, *args: Any, **kwargs: Any) -> None:
@@ -141,7 +162,11 @@ class Adapter:
             if event == "execution_start":  # The prompt has its turn, and a progress registry.
                 progress.add_progress_handler(flight)
                 progress.add_progress_handler(thread)
-            flight.follower.pass_message(event, data, send)
+            if event == "execution_interrupted" and flight.follower.wants_restart and not self._is_cancelled(flight):
+                flight.finished = set(data["executed"])
+                return
+            is_repeated = flight.has_restarted and event in OPENING_EVENTS
+            flight.follower.pass_message(event, data, (lambda _: None) if is_repeated else send)
 
         @functools.wraps(interrupt)
         def interrupt_known_or_not(executor: Any, prompt_id: str | None = None) -> None:
@@ -170,26 +195,45 @@ class Adapter:
                     if flight.follower is None:
                         comfy.model_management.interrupt_current_processing()
 
+    def _is_cancelled(self, flight: _Flight) -> bool:
+        """The flight must have the turn. Another pack may set the interrupt flag directly."""
+        with self._lock:
+            return flight.is_cancelled or interruption.is_requested()
+
+    async def _run(self, flight: _Flight, run: Callable[[Sequence[str]], Awaitable[Any]], outputs: Sequence[str]) -> Any:
+        """Calls the executor once, with a new follower. Returns ComfyUI's PromptRun."""
+        call = flight.call
+        with self._lock:
+            flight.follower = None
+            flight.has_run_node = False
+            comfy.model_management.interrupt_current_processing(flight.is_cancelled)  # Another prompt may have left it.
+        with self._follow(call) as follower:
+            with self._lock:
+                flight.follower = follower
+                comfy.model_management.interrupt_current_processing(False)
+            call.is_restarting = False
+            try:
+                result = await run(outputs)
+                call.is_restarting = flight.finished is not None and not flight.has_restarted
+                with logging_errors():
+                    call.is_success = result.success
+                    call.history = result.history_result
+            finally:
+                self._activate(flight)
+        return result
+
     @contextlib.contextmanager
-    def _flying(self, call: Execution) -> Iterator[None]:
+    def _flying(self, call: Execution) -> Iterator[_Flight]:
         flight = _Flight(call, self._activate)
         self._activate(None)
         with self._lock:
-            comfy.model_management.interrupt_current_processing(False)  # It may be left from another prompt.
             self._flights.append(flight)
         self._active = flight
         try:
             with _entering(flight):
                 current_prompt_id.set(call.id)
                 flight.context = contextvars.copy_context()
-                with self._follow(call) as follower:
-                    with self._lock:
-                        flight.follower = follower
-                        comfy.model_management.interrupt_current_processing(False)
-                    try:
-                        yield
-                    finally:
-                        self._activate(flight)
+                yield flight
         finally:
             self._active = None
             with self._lock:
@@ -207,6 +251,21 @@ class Adapter:
         if flight is not None and flight.follower is not None:
             with logging_errors():
                 flight.context.run(flight.follower.resume)
+
+
+def _list_unfinished_outputs(flight: _Flight, first: Any) -> list[str]:
+    """ComfyUI would send the images of a finished or cached output node again."""
+    cached = dict(first.status_messages).get("execution_cached", {}).get("nodes", ())
+    shown = first.history_result.get("outputs", {})
+    finished = {*(flight.finished or ()), *(node for node in cached if node in shown)}
+    return [node for node in flight.call.outputs if node not in finished]
+
+
+def _join_runs(first: Any, second: Any) -> None:
+    """Adds the messages and the outputs of a prompt's first run to the result of its second one."""
+    second.status_messages[:0] = first.status_messages
+    for name in first.history_result.keys() & {"outputs", "meta"}:
+        second.history_result[name] = {**first.history_result[name], **second.history_result.get(name, {})}
 
 
 @contextlib.contextmanager

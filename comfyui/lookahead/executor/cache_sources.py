@@ -38,7 +38,12 @@ class OfferedFile:
     """Any file that only another PC has."""
 
 
-Source = files.Reference | Helper | Computation | OfferedFile
+@dataclasses.dataclass(frozen=True)
+class OtherRoute:
+    """The first run of a restarted prompt, whose results the second run has stored under its own keys."""
+
+
+Source = files.Reference | Helper | Computation | OfferedFile | OtherRoute
 
 
 def list_computations(plan: Plan) -> dict[str, Computation]:

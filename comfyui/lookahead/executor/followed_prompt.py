@@ -51,6 +51,10 @@ class FollowedPrompt:
             if self.turn is not None:
                 self.turn.detach()
 
+    @property
+    def wants_restart(self) -> bool:
+        return self.turn is not None and self.turn.wants_restart
+
     def suspend(self) -> None:
         if self._overlay is not None:
             self._overlay.detach()

@@ -55,7 +55,7 @@ class Handover:
         self._prompt = None
 
     def begin_node(self, instance: Any) -> None:
-        """Is called before a node runs, and again if it starts again on other GPUs."""
+        """Is called before a node runs."""
         placement = self._find_placement()
         if placement is not None and not placement.gpu:
             self.give_to_agent()

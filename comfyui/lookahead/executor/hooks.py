@@ -13,6 +13,7 @@ import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any, Protocol
 
+import comfy.model_management
 import execution
 
 from ... import late
@@ -33,9 +34,9 @@ from ..driver.planning import files, offers
 from ..driver.planning.plans import Entry
 from ..outputs.tracer import IS_ANNOUNCED, Tracer
 from ..view import route_view
-from . import adapter, cache_keys, local, missing_files, omitted_files, output_adoption, user_prompt
+from . import adapter, cache_keys, missing_files, omitted_files, output_adoption, user_prompt
 from .adapter import Execution
-from .cache_sources import CacheSources, Helper, OfferedFile, Source, list_computations
+from .cache_sources import CacheSources, Helper, OfferedFile, OtherRoute, Source, list_computations
 from .followed_prompt import FollowedPrompt
 from .handover import Handover
 from .loaded_files import LoadedFiles, identify_instance
@@ -81,6 +82,7 @@ class Hooks:
         self._adapter = adapter.Adapter(self._following)
         self._active: FollowedPrompt | None = None  # The prompt that runs nodes.
         self._codes: dict[FollowedPrompt, str] = {}  # For each prompt in flight: see Preparer.code_before_prompt.
+        self._stopped: tuple[RunningPrompt, str] | None = None  # Between its two runs: a prompt, and its code.
         self._handover = Handover(lambda: self._turn.placement if self._turn else None)
         self._helpers: set[str] = set()  # the other GPUs whose results ComfyUI's cache may hold
         self._loaded = LoadedFiles()
@@ -113,7 +115,7 @@ class Hooks:
             source = followed.find_source(unique_id) if followed else unique_id
             is_announced = False  # to the hooks of other packs
 
-            def call(instance: Any, inputs: Any, is_nested: bool = False, **own: Any) -> Any:
+            def call(instance: Any, inputs: Any) -> Any:
                 nonlocal is_announced
                 with logging_errors():
                     self._handover.begin_node(instance)
@@ -124,8 +126,6 @@ class Hooks:
                     self._refuse_omission(type(instance), inputs)
                     with logging_errors():
                         self._tracer.variables.note_run(instance, itertools.chain.from_iterable(inputs.values()))
-                if is_nested:
-                    return get_output_data(local.NO_PROMPT, unique_id, instance, inputs, **own)
                 is_announced = True
                 return get_output_data(prompt_id, source, instance, inputs, *args, **kwargs)
 
@@ -229,7 +229,7 @@ class Hooks:
 
     def _record_sources(self, followed: FollowedPrompt, running: RunningPrompt) -> None:
         helpers = set(running.partners)
-        if running.item.plan.mode is Mode.SHARED or running.is_rescued:
+        if running.item.plan.mode is Mode.SHARED:
             helpers.update(self.dispatcher.apply_exclusions().others)
         if (replay := running.replay) is not None:
             helpers.add(replay.job.gpu if replay.job else replay.gpu)
@@ -262,6 +262,19 @@ class Hooks:
         dispatcher.post(events.PromptBegan(item, len(dispatcher.queue.queue), route))
         dispatcher.start()
         return RunningPrompt(item, times, route=route)
+
+    def _restart(self, call: Execution, running: RunningPrompt) -> None:
+        """Moves a prompt to the route of its second run. The core learns of a return to ComfyUI only at its end."""
+        assert running.restart is not None
+        if (route := running.restart.route) is None:
+            return
+        comfy.model_management.unload_all_models()
+        entry = Entry(0, call.id, call.prompt, call.extra_data, call.outputs)
+        running.item = self.dispatcher.find_item(entry, is_shared=route.place == TOGETHER)
+        running.route = route
+        running.replay = None
+        running.fallback_reason = ""
+        self.dispatcher.post(events.PromptRestarted(running.item, route))
 
     def _choose_route(self, executor: Any, item: Queued) -> Route:
         queue = self.dispatcher.queue
@@ -317,15 +330,20 @@ class Hooks:
     def _running(self, followed: FollowedPrompt) -> Iterator[None]:
         call = followed.call
         executor = call.executor
-        running = None
+        running, code = self._stopped or (None, "")
+        self._stopped = None
         with logging_errors():
-            self._codes[followed] = self._tracer.code.digest()
+            self._codes[followed] = code or self._tracer.code.digest()
             self._switch(followed, True)
-            late.clear_texts()
+            if running is None:
+                late.clear_texts()
             if executor.cache_type != execution.CacheType.NONE:
                 self._follow_cache(executor)
                 self._evict_excluded(executor)
-                running = self._begin(call)
+                if running is None:
+                    running = self._begin(call)
+                else:
+                    self._restart(call, running)
                 self.dispatcher.vacate_claimed_gpus(running.item)
                 has_current_files = self._reload_replaced_files(executor, running.item)
                 make_turn = self._make_check_turn if queued.is_check(running.item.extra_data) else Turn
@@ -341,11 +359,22 @@ class Hooks:
             with logging_errors():
                 if followed.turn is not None:
                     followed.turn.end()
-                    if places := self.dispatcher.query(route_view.describe_history):
+                    if not call.is_restarting and (places := self.dispatcher.query(route_view.describe_history)):
                         call.history["distorch"] = places
             self._switch(followed, False)
-            self._codes.pop(followed, None)
-            with logging_errors():
-                if running is not None:
-                    self._end(running, call.is_success)
-                    self._record_sources(followed, running)
+            code = self._codes.pop(followed, "")
+            if running is not None:
+                with logging_errors():
+                    self._end_run(followed, running, code)
+
+    def _end_run(self, followed: FollowedPrompt, running: RunningPrompt, code: str) -> None:
+        call = followed.call
+        if call.is_restarting:
+            self._stopped = running, code
+            running.first_run.end(call.executor.caches.outputs)
+        else:
+            self._end(running, call.is_success)
+        followed.sources.add(running.first_run.reused, [OtherRoute()])
+        self._record_sources(followed, running)
+        if running.first_run.reused:  # Later prompts would get the other route's rounding.
+            self._evict(call.executor, [OtherRoute()])

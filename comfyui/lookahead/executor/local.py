@@ -3,7 +3,7 @@
 
 """Runs nodes with ComfyUI's own models outside its executor's order, on its execution thread.
 
-That happens for a queued prompt that needs a local text encoder, and for a running one that has lost the cluster.
+That happens for a queued prompt that needs a local text encoder, and for Check with my workflow.
 """
 
 from __future__ import annotations
@@ -29,9 +29,11 @@ from ..driver.planning import catalog, files
 # The prompt id of a node that runs outside its turn. Other packs must not add it to the running prompt's metadata.
 NO_PROMPT = None
 
+Call = Callable[..., Awaitable[Any]]  # ComfyUI's get_output_data for one node. It takes an instance and inputs.
+
 
 class Unavailable(Exception):
-    """A node cannot run outside its turn. The text begins with the node."""
+    """A node cannot run outside its turn, or a second time. The text names the node."""
 
 
 def is_current(held: Held, node: graph.Node, inputs: Inputs) -> bool:
@@ -89,7 +91,7 @@ class Evaluator:
 
     prompt: graph.Prompt
     extra_data: dict[str, Any]
-    call: Callable[..., Awaitable[Any]]  # ComfyUI's get_output_data, for the running prompt and node
+    call: Call
     find: Callable[[str], Outputs | None]  # returns outputs that need no computing, or raises Unavailable
     keep: Callable[[str, Inputs, Outputs], None]  # gets each node that has run
     _outputs: dict[str, Outputs] = dataclasses.field(default_factory=dict)

@@ -28,8 +28,8 @@ from ..outputs import absent, description, lineage, pack_files, replaced_code, r
 from ..variables import labels, model_caches, usage
 from . import local
 from .call_answers import CallAnswers
-from .fallback import Call
 from .job_reader import Difference, JobReader, Miss
+from .local import Call
 from .replay import Replay
 
 log = logging.getLogger("distorch")
@@ -49,7 +49,7 @@ class OutputAdoption(JobReader):
         placement: Placement,
         takes_proxies: bool = True,
     ) -> None:
-        """takes_proxies is False if a fallback may have to build the objects again with ComfyUI's own models."""
+        """takes_proxies is False if a restart may have to build the objects again with ComfyUI's own models."""
         assert data.results is not None
         super().__init__(dispatcher, replay, data.results, placement.keeps_loaders)
         self._takes_proxies = takes_proxies

@@ -13,6 +13,7 @@ from ..core.events import PromptEnded
 from ..core.placement.routes import Route
 from ..core.queued import Queued
 from .replay import Replay
+from .restart import FirstRun, Restart
 
 
 @dataclasses.dataclass(eq=False)
@@ -21,9 +22,13 @@ class RunningPrompt:
     times: PromptTime
     replay: Replay | None = None  # It is set if a job or a chosen GPU computes the forwards.
     fallback_reason: str = ""  # Why it has left the cluster.
-    is_rescued: bool = False  # It has continued on other GPUs after ComfyUI's ran out of memory.
     partners: set[str] = dataclasses.field(default_factory=set)  # The GPUs that may have shared its steps.
     route: Route = dataclasses.field(default_factory=Route)
+    restart: Restart | None = None  # It is set by the failure that ends the first run.
+    first_run: FirstRun = dataclasses.field(init=False)
+
+    def __post_init__(self) -> None:
+        self.first_run = FirstRun(self.item)
 
     def describe_end(self, is_success: bool, waiting_ids: Collection[str]) -> PromptEnded:
         replay = self.replay

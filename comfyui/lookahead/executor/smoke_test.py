@@ -46,8 +46,8 @@ from ..driver.planning.catalog import Catalog
 from ..outputs.tracer import Tracer
 from ..protocol import messages
 from . import adapter
-from .fallback import Call
 from .followed_prompt import FollowedPrompt
+from .local import Call
 from .output_adoption import OutputAdoption
 from .running import RunningPrompt
 from .substituter import Substituter

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""What ComfyUI's execution thread does for one prompt: it replays the prompt's job, and prepares later jobs."""
+"""What ComfyUI's execution thread does for one run of a prompt: it replays the prompt's job, and prepares later jobs."""
 
 from __future__ import annotations
 
@@ -19,18 +19,19 @@ from comfy_execution import progress
 
 from ... import late
 from ...endpoint import state as endpoint_state
+from ...errors import ClusterError
 from ...forwards import call_cache, replicas
 from ...forwards import state as forwards_state
 from ...gain import wording
 from ...prompts import graph
-from ...prompts.plan import Mode
+from ...prompts.plan import INPUT_NODE, Mode, Plan
 from ...recording.deployment import RecordedTarget
 from ..calls.keys import Keys
 from ..core import actions, events
 from ..core.actions import Placement
 from ..core.gpus import GPU
 from ..core.placement import explanations, origins, situations
-from ..core.placement.routes import Cause, Engine
+from ..core.placement.routes import Cause, Engine, name_place
 from ..core.queued import Held, Inputs, Outputs, Queued
 from ..core.timing.estimates import TOGETHER
 from ..core.timing.forecast import HERE
@@ -43,13 +44,12 @@ from ..driver.planning import files
 from ..outputs.tracer import Tracer
 from ..reasons import Reason
 from ..view import route_view
-from . import counting, local
-from .fallback import Call, Fallback
-from .local import Evaluator, Unavailable
+from . import counting, local, restart
+from .local import Call, Evaluator, Unavailable
 from .output_adoption import OutputAdoption
 from .reference import ReferenceRecorder
 from .replay import INTERRUPT_SECONDS, Replay
-from .rescue import Rescue
+from .restart import Restart
 from .running import RunningPrompt
 from .shared_steps import SharedSampling
 from .substituter import Substituter
@@ -87,9 +87,10 @@ class Turn(progress.ProgressHandler):
         self._item = running.item
         self._plan = running.item.plan
         self._substitution: Substitution | None = None
-        self._fallback: Fallback | None = None
         self._adoption: OutputAdoption | None = None
-        self._rescue = Rescue(dispatcher, running, cache)
+        self._earlier = running.restart  # It is set in the second run.
+        self._has_returned = self._earlier is not None and self._earlier.route is None  # to ComfyUI's own models
+        self._can_return = False  # to them, if a node fails with the cluster's models
         self._counter: counting.Counter | None = None
         self._reference: ReferenceRecorder | None = None
         self._shared: dict[str, SharedSampling] = {}  # by sampler
@@ -105,18 +106,18 @@ class Turn(progress.ProgressHandler):
         return self._running
 
     @property
+    def wants_restart(self) -> bool:
+        return self._running.restart is not self._earlier
+
+    @property
     def placement(self) -> Placement | None:
-        """Where the prompt samples now. It is None for ComfyUI's own models, also after a fallback to them."""
-        if (route := self._rescue.route) is not None:
-            return Placement(route.gpu, (), frozenset())
-        has_fallen_back = self._fallback is not None and bool(self._fallback.reason)
-        return None if self._substitution is None or has_fallen_back else self._substitution.placement
+        """Where the prompt samples. It is None for ComfyUI's own models."""
+        return None if self._substitution is None else self._substitution.placement
 
     def list_remote_nodes(self) -> Collection[str]:
         """Returns the nodes whose results another GPU may have computed, wholly or in part."""
-        has_own_loaders = self._substitution is None and self._running.replay is not None
-        if self._running.is_rescued or has_own_loaders:
-            return self._item.prompt.keys()
+        if self._substitution is None and self._running.replay is not None and not self._has_returned:
+            return self._item.prompt.keys()  # It has distorch's own loaders.
         if self._substitution is None:
             return self._shared.keys()
         placement = self._substitution.placement
@@ -128,6 +129,8 @@ class Turn(progress.ProgressHandler):
 
     def prepare(self, must_stay: bool = False) -> graph.Prompt:
         """Takes the prompt's job, and returns the prompt that ComfyUI runs. must_stay keeps ComfyUI's loaders."""
+        if self._has_returned:
+            return self._substituter.make_prompt(self._item, None, ())
         data, placed = self._ask_placement(must_stay)
         placement = placed.placement
         route = self._running.route
@@ -136,15 +139,15 @@ class Turn(progress.ProgressHandler):
         if placement is not None:
             plan = self._plan if data is None else data.job.own_plan
             self._substitution = self._substituter.substitute(self._item, plan, placement)
-            has_fallback = not placement.keeps_loaders and not route.is_required
-            self._fallback = Fallback(self._item, self._substitution, self._cache) if has_fallback else None
+            self._can_return = not placement.keeps_loaders and not route.is_required and self._earlier is None
             self._video_cause = route.cause if placement.engine is Engine.VIDEO and not route.is_needed else None
         elif self._plan.moves:
             data = None
             if self._dispatcher.query(lambda state: situations.is_automatic(state, self._item)):
                 self._counter = counting.Counter()
         prompt = self._substituter.make_prompt(self._item, self._substitution, placed.kept_files)
-        self._running.times.is_substituted = placement is not None
+        if placement is not None:
+            self._running.times.is_substituted = True
         self._running.times.first_step_ahead = data.job.pace.first_step if data and data.job.pace.done else None
         keeps_loaders = placement is not None and placement.keeps_loaders
         gpu = placement.gpu if placement and not keeps_loaders else ""
@@ -155,9 +158,8 @@ class Turn(progress.ProgressHandler):
             self._running.replay.install()
             if data is not None and data.results is not None and placement is not None:
                 replay = self._running.replay
-                takes_proxies = self._fallback is None
                 adopt = self.adoption_class
-                self._adoption = adopt(self._dispatcher, self._tracer, replay, data, placement, takes_proxies)
+                self._adoption = adopt(self._dispatcher, self._tracer, replay, data, placement, not self._can_return)
         else:
             self._dispatcher.post(events.TurnPlaced())
             for node, partner in placed.partners:
@@ -169,10 +171,10 @@ class Turn(progress.ProgressHandler):
 
     def finish(self) -> None:
         """Is called when all nodes of the prompt have succeeded, before ComfyUI reports that."""
-        if self._counter is not None and self._rescue.route is None and (forwards := self._counter.forwards_per_step):
+        if self._counter is not None and (forwards := self._counter.forwards_per_step):
             log.debug("distorch: this prompt has made %d forwards per step", forwards)
             self._dispatcher.post(events.ForwardsCounted(forwards))
-        if self._reference is not None and self._rescue.route is None:
+        if self._reference is not None:
             self._reference.finish(self._computed, self._find_local)
 
     def drop_substitution(self, reason: str) -> None:
@@ -181,7 +183,7 @@ class Turn(progress.ProgressHandler):
             self._running.fallback_reason = reason
             self._running.times.is_substituted = False
             self._substitution = None
-            self._fallback = None
+            self._can_return = False
             self._adoption = None
             self._dispatcher.post(events.Noted(Reason.COMFYUI_COMPUTES(cause=reason)))
 
@@ -284,9 +286,7 @@ class Turn(progress.ProgressHandler):
         self._dispatcher.effects.forwards = forwards_state.forward_cache.handler = None
 
     def _record_outputs(self) -> None:
-        if self._fallback is not None:
-            self._running.fallback_reason = self._fallback.reason
-        elif self._adoption is not None:
+        if self._adoption is not None and not self._can_return:
             self._running.fallback_reason = self._adoption.reason
         self._substituter.record(self._plan, self._substitution, bool(self._running.fallback_reason), self._cache)
         self._offer_outputs()
@@ -310,12 +310,8 @@ class Turn(progress.ProgressHandler):
             if outputs is not None:
                 return outputs, {}, False, False
             self._computed.add(node)
-            compute = functools.partial(self._compute, node, call, instance, inputs)
-            if not self._plan.moves or self._running.route.is_required:
-                result = await compute()
-            else:
-                result = await self._rescue.run(node, compute, call, instance, inputs)
-        if self._plan.moves and node in self._plan.loaders:
+            result = await self._compute_or_stop(node, call, instance, inputs)
+        if self._plan.moves and node in self._plan.loaders and node not in self._running.first_run.reused:
             with logging_errors():
                 if self._plan.has_unknown_work and self._stepped_node != node and self._running.replay is None:
                     self._dispatcher.post(events.StepMade(node, 1, 1, [], False))  # It has no progress bar.
@@ -331,7 +327,7 @@ class Turn(progress.ProgressHandler):
         timed = self._running.times.nodes.get(sampler)
         if timed is None or timed.shares or self._find_origin(sampler)[0] != HERE:
             return
-        reason = self._fallback and self._fallback.reason or self._adoption and self._adoption.reason
+        reason = self._running.fallback_reason if self._has_returned else self._adoption and self._adoption.reason
         warnings = [f"computed with ComfyUI's own model: {reason}"] if reason else []
         late.show("\n".join([*warnings, wording.describe_origin([wording.THIS_GPU], timed.seconds)]))
 
@@ -345,13 +341,11 @@ class Turn(progress.ProgressHandler):
 
     def _find_origin(self, sampler: str) -> tuple[str, Engine]:
         """Returns the place and the engine that have computed a sampler."""
-        if self._rescue.route is not None and self._rescue.has_moved(sampler):
-            return self._rescue.route.place, Engine.AGENT
-        placement = self._substitution.placement if self._substitution else None
-        has_left = self._fallback and self._fallback.reason or self._adoption and self._adoption.reason
+        placement = self.placement
         if placement is None or sampler not in placement.on_cluster:
-            return HERE, Engine.COMFYUI
-        if has_left:  # See origins.AFTER_FAILURE.
+            is_mixed = self._has_returned and self._running.first_run.reused - self._plan.sampled
+            return HERE, Engine.AGENT if is_mixed else Engine.COMFYUI  # See origins.AFTER_FAILURE.
+        if self._adoption is not None and self._adoption.reason:
             return HERE, Engine.AGENT
         return placement.gpu or TOGETHER, placement.engine
 
@@ -365,12 +359,11 @@ class Turn(progress.ProgressHandler):
         else:  # An opened image has brought its own ids.
             extra.pop(origins.STAMP_KEY, None)
 
-    async def _adopt_or_call(self, node: str, call: Call, instance: Any, inputs: Inputs, **options: Any) -> Any:
-        """Takes the arguments of call. Only a fallback passes options."""
-        if self._video_cause is not None and self._fallback is not None and not self._fallback.reason:
+    async def _adopt_or_call(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
+        if self._video_cause is not None and self._can_return:
             self._check_group(node)
-        if self._adoption is None or self._fallback is not None and self._fallback.reason:
-            return await call(instance, inputs, **options)
+        if self._adoption is None:
+            return await call(instance, inputs)
         return await self._adoption.run(node, call, instance, inputs)
 
     def _check_group(self, node: str) -> None:
@@ -385,20 +378,80 @@ class Turn(progress.ProgressHandler):
         node, socket = link
         return self._cache.get_local(node).outputs[socket][0]
 
+    async def _compute_or_stop(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
+        """Interrupts the run if another route should take the prompt. ComfyUI then logs no error, and sends none."""
+        can_return = self._can_return and self._substitution is not None and node in self._substitution.moved
+        if can_return and self._has_failed_in_child(node):
+            self._return_to_comfyui(node, "the child process could not run it")
+            raise comfy.model_management.InterruptProcessingException
+        try:
+            with endpoint_state.waiter.disabled() if can_return else contextlib.nullcontext():
+                return await self._compute(node, call, instance, inputs)
+        except (comfy.model_management.InterruptProcessingException, Unavailable):
+            raise
+        except Exception as error:
+            if can_return and not self._running.first_run.find_obstacle():
+                self._return_to_comfyui(node, restart.describe_cause(error, self.placement.gpu if self.placement else ""))
+            elif not self._leave_full_gpu(node, error):
+                raise
+        raise comfy.model_management.InterruptProcessingException  # The error's frames would keep the node's tensors.
+
+    def _has_failed_in_child(self, node: str) -> bool:
+        """Returns whether a replayed job has failed before a node. No confined child has then tried that node."""
+        job = self._running.replay.job if self._running.replay else None
+        if job is None or not job.error or not job.finished_nodes or self._plan.mode is not Mode.OTHER_PCS:
+            return False
+        return node in job.cut.prompt and node not in job.finished_nodes
+
+    def _return_to_comfyui(self, node: str, reason: str) -> None:
+        name = graph.describe_node(self._item.prompt, node)
+        log.warning("distorch: %s continues on ComfyUI's own model: %s", name, reason)
+        self._running.fallback_reason = reason
+        self._running.restart = Restart(None, reason)
+
+    def _leave_full_gpu(self, node: str, error: Exception) -> bool:
+        """Returns whether other GPUs take the prompt after an error. It raises a new one if it has advice to add."""
+        is_full = restart.is_out_of_memory(error)
+        earlier = self._earlier
+        if earlier is not None and earlier.route is not None and (is_full or isinstance(error, ClusterError)):
+            text = f"It could not continue on {name_place(earlier.route.place)} either: {error}"
+            raise comfy.model_management.OOM_EXCEPTION(f"{earlier.cause}\n\ndistorch: {text}") from error
+        first_run = self._running.first_run
+        value = self._item.prompt.get(node)  # A node of an expansion is not in the prompt.
+        uses_model = value is not None and restart.takes_model(self._plan, value, first_run.builders)
+        if not is_full or not uses_model or self._running.route.is_required:
+            return False
+        obstacle = Reason.HAS_RESTARTED() if earlier else first_run.find_obstacle()
+        question = functools.partial(
+            events.MemoryExhausted,
+            obstacle or self._explain_staying(node, self._plan, self._plan.output_plan),
+            agent_obstacle=self._plan.agent_obstacle or self._explain_staying(node, self._plan),
+        )
+        reply = self._dispatcher.await_route(question)
+        if isinstance(reply, actions.RouteChosen):
+            self._running.restart = Restart(reply.route, str(error))
+        elif reply.text:
+            raise comfy.model_management.OOM_EXCEPTION(f"{error}\n\ndistorch: {reply.text}") from error
+        return self.wants_restart
+
+    def _explain_staying(self, node: str, *plans: Plan | None) -> str:
+        """Returns a clause if none of some plans lets another GPU compute a node, or ""."""
+        found = (plan.child_prompt[node] for plan in plans if plan is not None and node in plan.child_prompt)
+        can_move = any(value["class_type"] != INPUT_NODE for value in found)
+        return "" if can_move else Reason.RUNS_ONLY_HERE(node=graph.describe_node(self._item.prompt, node))
+
     async def _compute(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
+        first_run = self._running.first_run
+        if self._earlier is not None:  # An adopted result goes first, because the job's later nodes have used it.
+            call = functools.partial(first_run.reuse, node, self._earlier.cause, call)
         call = functools.partial(self._adopt_or_call, node, call)
+        if self._earlier is None and self._plan.moves:
+            call = functools.partial(first_run.record, node, call)
         counted = self._counter.counting() if self._counter else contextlib.nullcontext()
         with call_cache.handling(self._find_handler(node)), counted:
-            if self._fallback is None:
-                return await call(instance, inputs)
-            job = self._running.replay.job if self._running.replay else None
-            has_failed = job is not None and job.error and job.finished_nodes and self._plan.mode is Mode.OTHER_PCS
-            left_out = job.cut.prompt.keys() - job.finished_nodes if job and has_failed else ()
-            return await self._fallback.run(node, call, instance, inputs, left_out)
+            return await call(instance, inputs)
 
     def _find_handler(self, node: str) -> call_cache.Handler | None:
-        if self._rescue.route is not None:
-            return None
         if node in self._shared:
             return self._shared[node].handle
         return None if self._reference is None else functools.partial(self._reference.handle, node)
@@ -427,9 +480,7 @@ class Turn(progress.ProgressHandler):
             self._stepped_node = node_id
             self._running.times.record_step(node_id, value, max_value)
         replay = self._running.replay
-        has_own_steps = (
-            replay is None or replay.job is None and replay.gpu and not (self._fallback and self._fallback.reason)
-        )
+        has_own_steps = replay is None or replay.job is None and replay.gpu and not self._has_returned
         if not self.is_evaluating and node_id in self._plan.loaders and has_own_steps:
             targets = replicas.last_sampling_targets()
             is_recorded = any(isinstance(target, RecordedTarget) for target in targets)

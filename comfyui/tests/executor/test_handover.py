@@ -14,7 +14,6 @@ from unittest import mock
 import case
 import torch
 from comfy import model_management, model_patcher
-from scripted import SWITCH_ON, Script
 
 from comfyui.endpoint import machine
 from comfyui.endpoint import state as endpoint_state
@@ -24,9 +23,6 @@ from comfyui.host import state as host_state
 from comfyui.lookahead.core.actions import Placement
 from comfyui.lookahead.driver.hardware import claims
 from comfyui.lookahead.executor import handover
-from comfyui.lookahead.executor.running import RunningPrompt
-from comfyui.lookahead.executor.substituter import Substituter
-from comfyui.lookahead.executor.turn import Turn
 
 GPU = torch.device("cuda", 0)
 MIB = 1 << 20
@@ -236,17 +232,3 @@ class ToAgent(Case):
         with mock.patch.object(gc, "collect") as collect:
             self.share(keys=["vae"])
         self.assertEqual((collect.called, self.requests, set(self.cache.cache)), (False, [], {"vae"}))
-
-
-class PlacementOfATurn(Script):
-    SETTINGS = SWITCH_ON
-
-    def test_it_follows_a_fallback_and_a_rescue(self):
-        turn = Turn(self, Substituter(), None, None, RunningPrompt(self.take_prompt(self.prompt(1)), mock.Mock()), {})
-        self.assertIs(turn.placement, HERE)
-        turn._substitution = types.SimpleNamespace(placement=TOGETHER)
-        self.assertIs(turn.placement, TOGETHER)
-        turn._fallback = types.SimpleNamespace(reason="attic was lost")
-        self.assertIs(turn.placement, HERE)
-        turn._rescue.route = types.SimpleNamespace(gpu="")
-        self.assertEqual(turn.placement, TOGETHER)

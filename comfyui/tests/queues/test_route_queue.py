@@ -67,18 +67,41 @@ class Routes(Scene):
         unrouted = self.comfyui.run(make_prompt(), extra_pnginfo=saved)
         self.assertEqual(unrouted.files[0]["extra_pnginfo"], {"workflow": {"extra": {}}})
 
-    def test_a_sampler_that_runs_out_of_memory_continues_on_the_other_pc(self):
+    def test_a_prompt_that_runs_out_of_memory_restarts_on_the_other_pc(self):
         self.addCleanup(self.comfyui.request, "/distorch/retry", {})
         self.choose("automatic")
         lora = node("LoraLoaderModelOnly", model=["model", 0], lora_name=LORA, strength_model=1.0)
         prompts = [make_prompt(lora=lora, sampler=make_sampler(model=["lora", 0])) for _ in range(2)]
         self.comfyui.close_gate("parent", find_seed(prompts[0]), 0, script.OUT_OF_MEMORY)
         results = [self.comfyui.run(prompt) for prompt in prompts]
-        for prompt, result, steps in zip(prompts, results, (STEPS, self.REMOTE_STEPS), strict=True):
-            self.assert_counts(result, 0, steps)  # The agent always continues the first one.
+        for prompt, result in zip(prompts, results, strict=True):
+            self.assert_counts(result, 0, self.REMOTE_STEPS)
             self.assertEqual(self.list_gpus(result), [OTHER_PC])
             self.assertLess(measure_error(result.values, self.rig.alone.run(prompt).values), MAX_ROUNDING)
         self.assertTrue(self.comfyui.run(prompts[0]).values.equal(results[0].values))
+
+    def fail_second_pass(self, text="Text", **extra_data):
+        """Runs two samplers whose results are saved. The second one runs out of memory once."""
+        second = make_sampler(latent_image=["sampler", 0], positive=["other", 0], denoise=0.5)
+        prompt = make_prompt(
+            other=node(text, text=f"pass {second['inputs']['seed']}"),
+            second=second,
+            save_second=node("SaveLatent", samples=["second", 0], filename_prefix="image"),
+        )
+        self.comfyui.close_gate("parent", second["inputs"]["seed"], 0, script.OUT_OF_MEMORY)
+        result = self.comfyui.run(prompt, **extra_data)
+        sent = [event["event"] for event in result.select("message") if event["event"].startswith("execution_")]
+        self.assertEqual(sent, ["execution_start", "execution_cached", "execution_success"], self.read_log())
+        self.assertEqual([result.classes.count(name) for name in ("SaveLatent", "PaidText")], [2, text == "PaidText"])
+        self.assert_like_alone([prompt], [result])
+        return prompt, result
+
+    def test_a_restart_after_a_lack_of_memory_repeats_no_finished_node(self):
+        self.addCleanup(self.comfyui.request, "/distorch/retry", {})
+        self.choose("automatic")
+        _, result = self.fail_second_pass("PaidText")
+        self.assert_counts(result, STEPS, self.REMOTE_STEPS)
+        self.assertEqual(self.list_gpus(result), ["this GPU", OTHER_PC])
 
     def test_the_page_reports_its_use(self):
         self.assertEqual(self.comfyui.request("/distorch/presence", {}), {})
@@ -101,3 +124,17 @@ class Routes(Scene):
 class AgentRoutes(Routes):
     SETTINGS = WITH_AGENT
     REMOTE_STEPS = STEPS
+
+    def test_a_failure_of_all_gpus_together_restarts_the_prompt_in_comfyui(self):
+        self.addCleanup(self.comfyui.request, "/distorch/retry", {})
+        self.choose("together")
+        _, result = self.fail_second_pass("PaidText")
+        self.assert_counts(result, STEPS, STEPS)
+        self.assertIn("computed with ComfyUI's own model: the test has filled the GPU", result.text)
+        self.assertEqual(result.history["distorch"]["samplers"]["second"]["engine"], "comfyui")
+
+    def test_a_finished_sampler_of_run_on_is_used_once_and_stays_out_of_comfyuis_cache(self):
+        prompt, result = self.fail_second_pass(distorch_run_on=OTHER_PC)
+        self.assert_counts(result, STEPS, STEPS)
+        self.choose("here")
+        self.assert_local(self.comfyui.run(prompt), 2 * STEPS)

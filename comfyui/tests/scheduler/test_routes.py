@@ -92,6 +92,9 @@ class Routes(Script):
         """Begins a prompt as the executor does, and returns its route."""
         self.seed += 1
         self.take_prompt(nodes or self.prompt(self.seed, **changes), prompt_id or str(self.seed), extra_data)
+        return self.await_turn()
+
+    def await_turn(self):
         while (decision := self.ask(events.TurnReached(), actions.Decision)).choice is actions.Choice.WAIT:
             self.wait(0.25)
             self.make_ready()
@@ -517,15 +520,19 @@ class Menu(Routes):
 
 
 class Memory(Routes):
-    def exhaust(self, obstacle=""):
-        return self.await_route(lambda waited: events.MemoryExhausted(obstacle, waited))
+    def exhaust(self, obstacle="", agent_obstacle=""):
+        """Returns the core's reply. If that is a route, the prompt restarts there."""
+        reply = self.await_route(lambda waited: events.MemoryExhausted(obstacle, waited, agent_obstacle))
+        if isinstance(reply, actions.RouteChosen):
+            self.post(events.PromptRestarted(self.state.running.item, reply.route))
+            self.await_turn()
+        return reply
 
-    def test_the_failed_node_continues_elsewhere_and_later_prompts_start_there(self):
+    def test_the_prompt_restarts_elsewhere_and_later_prompts_start_there(self):
         self.expect_times(8, 20)
         self.reach_turn()
         reply = self.exhaust()
-        self.assertEqual((reply.route.place, reply.excludes), (ATTIC, ("den",)))
-        self.finish()
+        self.assertEqual((reply.route.place, self.finish()), (ATTIC, ATTIC))
         self.assertIn("run out of memory", self.read_tab()["records"][-1]["reason"])
         self.assertEqual([*self.run_images(2), self.run_image(**OTHER_MODEL)], [ATTIC, ATTIC, HERE])
 
@@ -562,6 +569,10 @@ class Memory(Routes):
         )
         self.end(is_success=False)
         self.assertEqual(self.run_image(), ATTIC)
+
+    def test_an_agent_gets_no_node_that_only_a_child_can_compute(self):
+        self.reach_turn()
+        self.assertIn("it needs ComfyUI's loader", self.exhaust(agent_obstacle="it needs ComfyUI's loader").text)
 
     def test_a_model_beyond_each_pc_is_split_and_waits_for_a_lost_pc(self):
         too_large = Estimate(0, obstacle="it needs 60 GiB")

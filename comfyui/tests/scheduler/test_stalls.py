@@ -203,7 +203,7 @@ class DirectChild(Stalls):
         dispatcher = mock.Mock(post=self.post, query=self.query, ask=self.ask, decide=decide)
         dispatcher.read_household = lambda: self.household
         substituter = mock.MagicMock()
-        with mock.patch.object(turn, "Replay"), mock.patch.object(turn, "Fallback"):
+        with mock.patch.object(turn, "Replay"):
             turn.Turn(dispatcher, substituter, mock.Mock(), None, running, {}).prepare()
         substituter.substitute.assert_not_called()
         self.assertIn("may differ", self.state.running.route.warning)

@@ -3,6 +3,7 @@
 
 """Plays ComfyUI's execution thread. It sends the events in the order of lookahead/executor."""
 
+import contextlib
 import dataclasses
 
 from comfyui.lookahead.core import actions, events
@@ -28,6 +29,10 @@ class Interrupted(Exception):
     """The user has cancelled the prompt, or it has run out of memory."""
 
 
+class Restarted(Exception):
+    """A lack of memory has ended the prompt's first run."""
+
+
 class Executor:
     def __init__(self, world):
         self.places = {}
@@ -40,6 +45,7 @@ class Executor:
         self._world = world
         self._cache = {}  # By the digest of the latest sampling: its place and its partner.
         self._item = None
+        self._new_route = None  # Of the running prompt's second run.
         self._end = events.PromptEnded()
 
     def run(self):
@@ -53,7 +59,7 @@ class Executor:
             self._end = events.PromptEnded()
             yield from self._begin(prompt)
             try:
-                self.places[prompt.id] = yield from self._run_turn()
+                self.places[prompt.id] = yield from self._run_once_or_twice(prompt)
             except Interrupted:
                 self.places[prompt.id] = None
                 self._cache = {}
@@ -114,6 +120,16 @@ class Executor:
         while (decision := self._ask(question)).choice is Choice.WAIT:
             yield from self._poll(decision.job)
         return decision.job
+
+    def _run_once_or_twice(self, prompt):
+        self._new_route = None
+        with contextlib.suppress(Restarted):
+            return (yield from self._run_turn())
+        self._item = self._world.find_item(prompt, is_shared=self._new_route.place == TOGETHER)
+        self._end = events.PromptEnded()
+        self._world.unload(COMFYUI)
+        self._world.post(events.PromptRestarted(self._item, self._new_route))
+        return (yield from self._run_turn())
 
     def _run_turn(self):
         """Returns the place that has sampled the prompt."""
@@ -300,13 +316,13 @@ class Executor:
         world = self._world
         item = self._item
         prompt = find_prompt(item)
-        if item.plan.moves and world.draw_fault("out of memory"):
+        if item.plan.moves and self._new_route is None and world.draw_fault("out of memory"):
             yield 1.0
             reply = yield from self._await_route(lambda waited: events.MemoryExhausted("", waited))
             if isinstance(reply, actions.Refusal):
                 raise Interrupted
-            self._note(is_substituted=True)
-            return (yield from self._use_agents(reply.route.gpu, Engine.AGENT))
+            self._new_route = reply.route
+            raise Restarted
         yield from self._compute(reports_steps=SAMPLER in item.plan.loaders)
         if item.plan.moves:
             world.post(events.ForwardsCounted(prompt.model.forwards_per_step))

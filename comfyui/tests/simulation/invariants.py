@@ -138,6 +138,8 @@ class Invariants:
         elif isinstance(event, events.PromptBegan):
             self._running = event.item
             self._is_chosen = bool(event.item.run_on) or self._settings.route != options.AUTOMATIC
+        elif isinstance(event, events.PromptRestarted):
+            self._running = event.item
         elif isinstance(event, events.PromptEnded):
             self._running = None
 

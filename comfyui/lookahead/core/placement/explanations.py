@@ -46,8 +46,6 @@ def explain_result(running: Running, end: PromptEnded) -> tuple[str, str]:
     plan = running.item.plan
     job = running.taken_job
     route = running.route
-    if running.is_rescued:
-        return route.gpu or records.CLUSTER, Reason.RESCUED()
     if end.fallback_reason:
         return records.COMFYUI, Reason.FELL_BACK(error=end.fallback_reason)
     if plan.loaders and not end.has_run_sampler:

@@ -11,7 +11,7 @@ import math
 from ....prompts.plan import Mode
 from ...reasons import Reason
 from .. import events, options
-from ..actions import Choice, Decision, RouteChosen, SaveOrigins
+from ..actions import Choice, Decision, Refusal, RouteChosen, SaveOrigins
 from ..queued import Queued, Running
 from ..retries import backoffs
 from ..state import State
@@ -21,11 +21,11 @@ from ..timing.forecast import HERE
 from ..timing.pace import Change, Loaded
 from ..workers import jobs
 from . import origins, pins, routes, situations
-from .routes import Cause, Route, Situation
+from .routes import Cause, Engine, Route, Situation
 
 # A prompt's route waits at most so long for each of these.
 ESTIMATE_SECONDS = 1.0
-RESCUE_SECONDS = 10.0  # For estimates, if ComfyUI cannot compute the prompt anyway.
+NEED_SECONDS = 10.0  # For estimates, if ComfyUI cannot compute the prompt anyway.
 QUEUE_SECONDS = 0.3  # For the rest of a queue that no client has announced, before the GPUs change their owners.
 LISTING_SECONDS = 15.0  # For the GPU that had its workflow or its image, once, soon after ComfyUI's start.
 STARTUP_SECONDS = 60.0
@@ -81,6 +81,38 @@ def choose(state: State, event: events.RouteAsked) -> None:
         state.outbox.add(RouteChosen(route, discards_cache=_has_other_results(state, item, route)))
 
 
+def choose_after_exhaustion(state: State, running: Running, event: events.MemoryExhausted) -> None:
+    """Chooses the route of a prompt's second run. A pin does not count, because it may be for ComfyUI's GPU."""
+    item = running.item
+    plan = route_times.unshare(item.plan)
+    subject = situations.find_subject(state, item)
+    if subject is None or pins.find_choice(state.settings, plan) == options.THIS_GPU:
+        state.outbox.add(Refusal(""))
+        return
+    if not running.has_exhausted_memory:
+        running.has_exhausted_memory = True
+        route_times.record_out_of_memory(state, plan)
+    request_age = route_times.request_estimates(state, item, subject, is_at_turn=True)
+    if max(request_age, event.waited_seconds) < NEED_SECONDS:
+        state.outbox.add(RouteChosen(running.route, is_final=False))
+        return
+    situation = situations.describe(state, item, state.queue_length, is_at_turn=True)
+    route = routes.choose_route(dataclasses.replace(situation, pin=None, is_required=bool(situation.awaited)))
+    if route.place == TOGETHER:  # With Engine.VIDEO, a failed encoder or decoder would stay in ComfyUI.
+        route = dataclasses.replace(route, engine=Engine.AGENT)
+    obstacle = event.obstacle
+    if not obstacle and route.engine is Engine.AGENT:
+        untried = state.switch.find_untried_node(plan)
+        obstacle = event.agent_obstacle or untried and Reason.WOULD_RUN_TWICE(node=untried)
+    if route.place == HERE:
+        advice = route_times.find_estimates(state, subject).advice
+        state.outbox.add(Refusal(Reason.NO_OTHER_ROUTE(advice=advice).strip()))
+    elif obstacle:
+        state.outbox.add(Refusal(Reason.CANNOT_CONTINUE(cause=obstacle, place=routes.name_place(route.place))))
+    else:
+        state.outbox.add(RouteChosen(dataclasses.replace(route, is_required=True)))
+
+
 def _find_wait_seconds(state: State, item: Queued, situation: Situation, route: Route, request_age: float) -> float:
     """Returns how long a better basis for the choice is worth waiting for, or infinity until that is asked again."""
     choice = pins.find_choice(state.settings, item.plan)
@@ -99,7 +131,7 @@ def _find_wait_seconds(state: State, item: Queued, situation: Situation, route: 
         return LISTING_SECONDS  # The prompt has waited for that PC, which the next list of GPUs has.
     if routing.is_before_first_prompt and not state.household.nodes and not state.household.others:
         return ESTIMATE_SECONDS  # The cluster may not have been asked yet. If it is off, later prompts do not wait.
-    if request_age < (RESCUE_SECONDS if situation.need else 0.0 if situation.has_waited else ESTIMATE_SECONDS):
+    if request_age < (NEED_SECONDS if situation.need else 0.0 if situation.has_waited else ESTIMATE_SECONDS):
         return math.inf
     is_new = route_times.find_change(state, item.plan, TOGETHER, route.engine) is Change.FILES
     return QUEUE_SECONDS if route.place == TOGETHER and route.cause is Cause.SPEED and is_new else 0.0

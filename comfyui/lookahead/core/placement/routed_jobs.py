@@ -39,6 +39,10 @@ def decide_turn(state: State, running: Running) -> Decision:
     if route.engine is not Engine.COMFYUI and not _needs_relaying_job(state, running):
         return Decision(Choice.COMPUTE, route.reason)
     cut = state.cut_job(running.item, route.gpu, state.held)
+    if cut.missing and route.is_required and not running.item.plan.agent_obstacle:
+        running.chosen_obstacle = Reason.NEEDS_LOCAL_DATA()  # The GPU changes its owner when the prompt is placed.
+        state.notes.report(Reason.AGENT_COMPUTES(cause=running.chosen_obstacle))
+        return Decision(Choice.COMPUTE, running.chosen_obstacle)
     if cut.missing:
         return route_events.give_up(state, running, Reason.NEEDS_LOCAL_DATA())
     if not cut.targets:

@@ -64,7 +64,7 @@ def learn(state: State, running: Running, event: events.PromptEnded) -> None:
     item = running.item
     route = running.route
     plan = route_times.unshare(item.plan)
-    if not situations.is_routed(state, item) or running.is_rescued:
+    if not situations.is_routed(state, item):
         return
     if route.place != HERE and event.fallback_reason:
         state.backoffs.count(backoffs.identify_route(plan, route.place), event.fallback_reason)

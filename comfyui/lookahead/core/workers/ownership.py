@@ -152,7 +152,7 @@ def _may_keep_child(state: State, gpu: str) -> bool:
     if (running := state.running) is None or not _is_awaited(state, gpu):
         return True
     is_shared_by_choice = running.item.plan.mode is Mode.SHARED and running.route.cause is Cause.CHOICE
-    is_large = running.route.cause is Cause.NEED or running.route.is_needed or running.is_rescued
+    is_large = running.route.cause is Cause.NEED or running.route.is_needed
     return not (is_large or is_shared_by_choice or _is_placed_by_coordinator(running))
 
 

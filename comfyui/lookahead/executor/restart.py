@@ -1,0 +1,142 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The data that a prompt's second run needs from its first one. See docs/design/retries.md.
+
+ComfyUI's cache alone cannot supply the finished nodes. It may evict them, their keys may depend on the route's loaders,
+and --force-output-rerun ignores it. So the second run gets their results here, at the moment when they would run.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import textwrap
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import comfy.model_management
+import nodes
+
+from ... import late
+from ...endpoint import faults
+from ...prompts import graph
+from ...prompts.plan import Plan
+from ..core.placement.routes import Route
+from ..core.queued import Inputs, Queued
+from ..reasons import Reason
+from .local import Call, Unavailable
+
+log = logging.getLogger("distorch")
+
+MAX_REASON_CHARACTERS = 200
+SCALARS = (str, int, float, type(None))
+
+
+class Restart(NamedTuple):
+    route: Route | None  # Of the second run. It is None for ComfyUI's own models.
+    cause: str  # The error that has ended the first run.
+
+
+class FirstRun:
+    """Records the nodes of a prompt's first run, and keeps them from running again in the second one."""
+
+    def __init__(self, item: Queued) -> None:
+        self.builders = list_builders(item.plan, item.prompt)
+        self.reused: set[str] = set()  # The nodes whose first results the second run has taken.
+        self._item = item
+        self._called: set[str] = set()  # The nodes whose functions have returned, including those of expansions.
+        self._results: dict[str, Any] = {}  # Of get_output_data, by node.
+
+    async def record(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
+        """Runs a node. It leaves tensors to ComfyUI's cache, which must be able to evict them.
+
+        It keeps the tasks of an asynchronous node, so that the second run awaits the same request to a web service.
+        """
+        result = await call(instance, inputs)
+        self._called.add(node)
+        if any(result[2:]):
+            self._results[node] = result
+        elif all(isinstance(value, SCALARS) for socket in result[0] for value in socket):
+            self._results[node] = result[0], {}, False, False
+        return result
+
+    def find_obstacle(self) -> str:
+        """Returns a clause if a second run would omit an output node that a cached node has expanded into, or ""."""
+        for node, (results, _, expands, _) in self._results.items():
+            if expands and any(added not in self._called for added in _list_added_outputs(results)):
+                return f"{self._name(node)} has added an output node that has not run yet"
+        return ""
+
+    def end(self, cache: Any) -> None:
+        """Takes the finished nodes' results from ComfyUI's cache, which must still have the first run's keys."""
+        for node in self._item.plan.digests:
+            if node in self.builders or self._is_repeatable(node) and node not in self._item.plan.sampled:
+                self._results.pop(node, None)
+            elif (entry := cache.get_local(node)) is not None:
+                self._results[node] = list(entry.outputs), {}, False, False
+
+    async def reuse(self, node: str, cause: str, call: Call, instance: Any, inputs: Inputs) -> Any:
+        """Returns a node's first result, or runs it. Raises Unavailable if it has finished and must not run again."""
+        if node in self._results:
+            self.reused.add(node)
+            return self._results.pop(node)
+        if node in self._called and not self._is_repeatable(node):
+            kind = self._item.plan.classes.get(node)
+            if kind is None or node not in self.builders or kind.is_output or kind.obstacle:
+                twice = Reason.WOULD_RUN_TWICE(node=self._name(node))
+                raise Unavailable(f"{cause}\n\ndistorch: The prompt cannot restart, because {twice}. Queue it again.")
+            log.warning("distorch: %s runs a second time, to build its model for another route", self._name(node))
+            late.show("ran twice, because the prompt has restarted")
+        return await call(instance, inputs)
+
+    def _is_repeatable(self, node: str) -> bool:
+        plan = self._item.plan
+        kind = plan.classes.get(node)
+        return kind is not None and not kind.is_output and (kind.is_pure or node in plan.moves)
+
+    def _name(self, node: str) -> str:
+        """The id of a node of an expansion begins with its parent's."""
+        prompt = self._item.prompt
+        known = node if node in prompt else node.partition(".")[0]
+        return graph.describe_node(prompt, known) if known in prompt else f"node {node}"
+
+
+def list_builders(plan: Plan, prompt: graph.Prompt) -> set[str]:
+    """Returns the replaceable loaders, and the nodes that make a model from theirs. Each route needs its own outputs."""
+    holders = {node for node, _ in plan.objects}
+    builders = set(plan.moves)
+    for node in plan.digests if plan.moves else ():  # Each node follows its ancestors.
+        if node in holders and takes_model(plan, prompt[node], builders):
+            builders.add(node)
+    return builders
+
+
+def takes_model(plan: Plan, node: graph.Node, sources: set[str]) -> bool:
+    return any(link in plan.objects and link[0] in sources for link in graph.links(node).values())
+
+
+def _list_added_outputs(results: list[tuple[graph.Prompt | None, Any]]) -> Iterator[str]:
+    for expansion, _ in results:
+        for node, value in (expansion or {}).items():
+            if getattr(nodes.NODE_CLASS_MAPPINGS[value["class_type"]], "OUTPUT_NODE", False):
+                yield node
+
+
+def is_out_of_memory(error: Exception) -> bool:
+    """Newer releases of ComfyUI also recognise the errors of CUDA's own allocator."""
+    management = comfy.model_management
+    return isinstance(error, management.OOM_EXCEPTION) or bool(getattr(management, "is_oom", lambda _: False)(error))
+
+
+def describe_cause(error: Exception, gpu: str) -> str:
+    """Omits the deployment's name and the advice that follows a cause, because the prompt restarts."""
+    fault = faults.find_fault(error)
+    if fault is not None and fault.stage == faults.PAUSED:
+        return f"{gpu or 'a PC'} is paused"
+    if fault is not None and fault.stage == faults.PLAN and gpu:  # A lost GPU leaves the deployment without a plan too.
+        return f"{gpu} has left, or has too little free memory"
+    cause = re.split(r"; |\. ", " ".join((fault.detail if fault else str(error)).split()))[0]
+    if fault is not None and fault.node:
+        cause = f"{fault.summary}: {cause}"
+    return textwrap.shorten(cause, MAX_REASON_CHARACTERS) or type(error).__name__

@@ -1,0 +1,172 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""A prompt's second run: which nodes it may repeat, and what a client sees of both runs."""
+
+import asyncio
+import contextlib
+import types
+import unittest
+from unittest import mock
+
+import comfy.model_management
+import execution
+import nodes
+import torch
+from prompts import CLASSES, node, plan_of, unchanged
+
+from comfyui.errors import ClusterError
+from comfyui.lookahead.core.queued import Queued
+from comfyui.lookahead.executor import adapter, restart
+from comfyui.lookahead.executor.local import Unavailable
+from comfyui.prompts.plan import NodeClass
+
+IMAGE = [[torch.ones(1)]], {}, False, False
+
+
+class FinishedNodes(unittest.IsolatedAsyncioTestCase):
+    def begin(self, **changes):
+        prompt = unchanged(**changes)
+        self.first_run = restart.FirstRun(Queued("", 0, prompt, plan_of(prompt), {}))
+        self.again = mock.AsyncMock(return_value="it ran again")
+
+    async def finish(self, name, result=IMAGE):
+        await self.first_run.record(name, mock.AsyncMock(return_value=result), None, {})
+
+    def end(self, *cached):
+        entries = dict.fromkeys(cached, execution.CacheEntry(None, IMAGE[0]))
+        self.first_run.end(types.SimpleNamespace(get_local=entries.get))
+
+    async def ask(self, name):
+        return await self.first_run.reuse(name, "attic is lost", self.again, None, {})
+
+    async def test_only_models_and_encodings_are_made_again(self):
+        self.begin()
+        names = ("model", "text", "sampler", "decode", "save")
+        for name in names:
+            await self.finish(name)
+        self.end(*names)
+        self.assertEqual([await self.ask(name) for name in names], ["it ran again"] * 2 + [IMAGE] * 3)
+        self.assertEqual(self.first_run.reused, {"sampler", "decode", "save"})
+
+    async def test_an_evicted_node_with_side_effects_fails_the_prompt(self):
+        self.begin(service=node("Service", image=["decode", 0]), save=node("Save", images=["service", 0]))
+        for name in ("sampler", "service", "save"):
+            await self.finish(name)
+        self.end()
+        self.assertEqual(await self.ask("sampler"), "it ran again")
+        for name in ("service", "save"):
+            with self.assertRaisesRegex(Unavailable, rf"(?s)attic is lost.*{name}.* would run twice"):
+                await self.ask(name)
+
+    async def test_a_random_text_and_a_pending_request_need_no_cache(self):
+        self.begin(
+            words=node("OtherWildcards"),
+            text=node("CLIPTextEncode", clip=["clip", 0], text=["words", 0]),
+            service=node("Service", image=["decode", 0]),
+            save=node("Save", images=["service", 0]),
+        )
+        results = {"words": ([["a red circle"]], {}, False, False), "service": (["its task"], {}, False, True)}
+        for name, result in results.items():
+            await self.finish(name, result)
+        self.end()
+        self.assertEqual({name: await self.ask(name) for name in results}, results)
+
+    async def test_a_packs_patch_runs_again_with_a_warning_unless_it_is_an_output_node(self):
+        self.enterContext(mock.patch.dict(CLASSES, SavingPatch=NodeClass(("MODEL",), is_output=True)))
+        self.begin(
+            patch=node("OtherCycler", model=["model", 0]),
+            saving=node("SavingPatch", model=["patch", 0]),
+            sampler=node("KSampler", model=["saving", 0], positive=["text", 0]),
+        )
+        for name in ("patch", "saving"):
+            await self.finish(name)
+        self.end("patch", "saving")
+        with self.assertLogs("distorch", "WARNING") as logs:
+            self.assertEqual(await self.ask("patch"), "it ran again")
+        self.assertRegex(logs.output[0], "OtherCycler.* runs a second time")
+        with self.assertRaises(Unavailable):
+            await self.ask("saving")
+
+    async def test_an_output_node_of_an_expansion_must_have_run(self):
+        self.begin()
+        self.enterContext(mock.patch.dict(nodes.NODE_CLASS_MAPPINGS, Save=types.SimpleNamespace(OUTPUT_NODE=True)))
+        await self.finish("decode", ([({"decode.0": node("Save")}, ())], {}, True, False))
+        self.assertIn("VAEDecode", self.first_run.find_obstacle())
+        await self.finish("decode.0")
+        self.assertEqual(self.first_run.find_obstacle(), "")
+
+    def test_the_cause_names_the_pc_instead_of_the_deployment(self):
+        causes = (
+            (ClusterError("deployment x is infeasible: none", "conflict", {"feasible": False}), "attic has left, or"),
+            (ClusterError("deployment x: run distorch resume", "paused"), "attic is paused"),
+            (ClusterError("distorch, deployment x, step 1: node attic lost; retry", "unavailable"), "node attic lost"),
+            (RuntimeError("attic does not answer; queue the prompt again"), "attic does not answer"),
+        )
+        for error, cause in causes:
+            self.assertTrue(restart.describe_cause(error, "attic").startswith(cause), cause)
+
+
+class TwoRuns(unittest.TestCase):
+    """The node "second" interrupts the first run, as a turn does after a failure."""
+
+    def setUp(self):
+        for name in ("execute_async", "add_message", "interrupt"):
+            self.enterContext(mock.patch.object(execution.PromptExecutor, name, getattr(execution.PromptExecutor, name)))
+        self.addCleanup(comfy.model_management.interrupt_current_processing, False)
+        adapter.Adapter(self.follow).install(mock.Mock(), mock.Mock())
+        self.executor = execution.PromptExecutor(mock.Mock(), execution.CacheType.NONE)
+        self.ran = []
+        self.runs = 0
+        self.cancel_at = ""
+
+    def reach(self, moment):
+        if moment == self.cancel_at:
+            self.executor.interrupt("id")
+
+    @contextlib.contextmanager
+    def follow(self, call):
+        self.runs += 1
+        self.reach(f"start of run {self.runs}")
+        self.has_seen_cancel = adapter.interruption.is_requested()
+        yield mock.Mock(wants_restart=self.runs == 1, pass_message=lambda _, data, send: send(data))
+        self.reach(f"end of run {self.runs}")
+
+    def run_node(self, name):
+        if name == "second" and self.runs == 1:
+            self.reach("failure")
+            raise comfy.model_management.InterruptProcessingException
+        self.ran.append(name)
+        return {"ui": {"names": [name]}}
+
+    def run_prompt(self):
+        members = {"INPUTS": {"name": "STRING"}, "OUTPUT_NODE": True, "run": staticmethod(self.run_node)}
+        prompt = {name: node("Show", name=name) for name in ("first", "second")}
+        with mock.patch.dict(nodes.NODE_CLASS_MAPPINGS, Show=type("Show", (nodes.Node,), members)):
+            run = asyncio.run(self.executor.execute_async(prompt, "id", {}, list(prompt)))
+        events = [event for event, _ in run.status_messages]
+        sent = [call.args[0] for call in self.executor.server.send_sync.call_args_list]
+        self.assertEqual([event for event in sent if event != "executing"], events)
+        return events, list(run.history_result["outputs"])
+
+    def test_a_client_sees_one_run_with_all_outputs(self):
+        events, outputs = self.run_prompt()
+        self.assertEqual(events, ["execution_start", "execution_cached", "execution_success"])
+        self.assertEqual((outputs, self.ran), (["first", "second"], ["first", "second"]))
+
+    def assert_cancelled(self, moment, runs):
+        self.cancel_at = moment
+        events, outputs = self.run_prompt()
+        self.assertEqual(events, ["execution_start", "execution_cached", "execution_interrupted"])
+        self.assertEqual((outputs, self.ran, self.runs), (["first"], ["first"], runs))
+
+    def test_cancel_during_the_failure_prevents_the_restart(self):
+        self.assert_cancelled("failure", 1)
+
+    def test_cancel_between_the_runs_ends_the_wait_for_another_gpu(self):
+        self.assert_cancelled("end of run 1", 2)
+        self.assertTrue(self.has_seen_cancel)
+
+    def test_cancel_while_the_second_run_begins(self):
+        self.assert_cancelled("start of run 2", 2)
+        self.assertTrue(self.has_seen_cancel)
