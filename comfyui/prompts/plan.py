@@ -162,6 +162,13 @@ class Plan:
         return frozenset(self.digests[node] for node in self.loaders)
 
     @functools.cached_property
+    def input_sockets(self) -> dict[str, frozenset[int]]:
+        """The inputs of this plan and of its output_plan, each with the sockets that their jobs use."""
+        sockets = dict(self.output_plan.input_sockets) if self.output_plan else {}
+        sockets.update({node: self.shareable[node].union(sockets.get(node, ())) for node in self.inputs})
+        return sockets
+
+    @functools.cached_property
     def for_guest(self) -> Plan:
         """This plan for a guest. Its CPU rounds a resized image differently, so ComfyUI takes that one too."""
         on_this_pc = ancestors(self.child_prompt, self.guest_inputs)

@@ -37,6 +37,7 @@ class Choice(enum.Enum):
     USE_JOB = enum.auto()
     WAIT = enum.auto()  # The sender asks again after a change of the job, or after a moment.
     FREE_MEMORY = enum.auto()  # The sender evicts enough of ComfyUI's weights for a child, and asks again.
+    COMPUTE_INPUTS = enum.auto()  # The sender runs the nodes in Decision.inputs, and asks again.
     COMPUTE = enum.auto()
 
 
@@ -45,6 +46,7 @@ class Decision(Reply):
     choice: Choice
     reason: str
     job: Job | None = None
+    inputs: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)

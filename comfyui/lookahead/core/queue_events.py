@@ -125,6 +125,8 @@ def read_queue(state: State, event: events.QueueRead) -> None:
         suspended = [running.item for running in state.suspended.values()]
         needed = {digest for item in latest + suspended + planned + guesses for digest in item.plan.digests.values()}
         needed.update(state.latest.plan.sampler_digests if state.latest else ())  # A next prompt may add an upscaler.
+        if (reference := state.versions.reference) is not None:  # A guest with another version may repeat it.
+            needed.update(reference.item.plan.digests[node] for node in reference.item.plan.input_sockets)
         state.held = {digest: outputs for digest, outputs in state.held.items() if digest in needed}
     if not state.window and not state.running:
         state.notes.end_queue()

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from typing import Any
 
 from ...prompts import graph
@@ -80,18 +80,15 @@ class Queued:
             self._cut_key = key
         return self._cut
 
-    def list_impossible_inputs(self, held: Mapping[str, Held], earlier: set[str]) -> list[tuple[str, str]]:
+    def list_impossible_inputs(self, missing: Sequence[str], known: Container[str]) -> list[tuple[str, str]]:
         """Returns the inputs that ComfyUI could compute early only by a node with side effects, each with a reason.
 
-        earlier has the digests of the nodes that ComfyUI runs for the prompts before this one.
+        known has the digests of the held nodes, and of those that ComfyUI runs for the prompts before this one.
         """
-        if not self.plan.inputs:
-            return []
-        known = {*earlier, *held}
         digests = self.plan.digests
         classes = self.plan.classes
         impossible = []
-        for node in self.cut(held).missing:
+        for node in missing:
             # Only a lazy node can tell which of its inputs would run.
             changed = graph.ancestors(self.prompt, [node], lambda n: digests[n] in known or classes[n].is_lazy)
             impure = [other for other in changed if digests[other] not in known and not classes[other].is_pure]
@@ -128,6 +125,7 @@ class Running:
     suspended_since: float = 0.0
     is_single: bool = False  # It has neither waited nor had prompts behind it at its start.
     is_warm: bool = False  # The place of its route had its models loaded.
+    has_computed_inputs: bool = False  # For a job that starts at its turn.
     has_freed_memory: bool = False  # ComfyUI has evicted weights for the child that prepares a guest's job.
     has_had_job_before: bool = False  # A job for it had begun before its turn.
     has_exhausted_memory: bool = False  # Of ComfyUI's GPU.

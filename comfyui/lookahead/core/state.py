@@ -222,7 +222,7 @@ class State:
             pending = {plan.digests[node] for node in plan.shareable} - running.offered
             if not pending.isdisjoint(item.plan.digests[node] for node in item.plan.list_costly()):
                 return False
-        return not self.needs_early_inputs(item.plan) or not item.cut(self.held).missing
+        return not self.list_missing_inputs(item)
 
     # The following methods are about GPUs.
 
@@ -298,12 +298,21 @@ class State:
 
     def cut_job(self, item: Queued, gpu: str, held: Mapping[str, Held]) -> Cut:
         plan = self.find_output_plan(item.plan, gpu)
-        return plan.cut(list_held(plan, held).__contains__) if plan else item.cut(held)
+        if plan is None:
+            return item.cut(held)
+        return plan.cut(list_held(plan, held).__contains__, item.unavailable & plan.inputs.keys())
 
-    def needs_early_inputs(self, plan: Plan) -> bool:
-        """Returns whether ComfyUI must compute data for some GPU's job. The job of an output_plan needs none."""
-        others = self.household.others
-        return bool(plan.inputs) and not (others and all(self.find_output_plan(plan, gpu) for gpu in others))
+    def cut_jobs_with_inputs(self, item: Queued) -> list[Cut]:
+        """Returns the other GPUs' possible jobs for a prompt whose plans have data that only ComfyUI can compute."""
+        if not item.plan.input_sockets:
+            return []
+        plans = {gpu: self.find_output_plan(item.plan, gpu) or item.plan for gpu in self.household.others}
+        cuts = [self.cut_job(item, gpu, self.held) for gpu, plan in plans.items() if plan.inputs]
+        return cuts if plans else [item.cut(self.held)]
+
+    def list_missing_inputs(self, item: Queued) -> list[str]:
+        """Returns the nodes that ComfyUI must run before each other GPU could start a prompt."""
+        return list(dict.fromkeys(node for cut in self.cut_jobs_with_inputs(item) for node in cut.missing))
 
     def may_take(self, plan: Plan, gpu: str) -> bool:
         """Returns whether a GPU's present owner is the one that computes a plan there, and may try it."""

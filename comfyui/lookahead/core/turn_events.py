@@ -91,7 +91,7 @@ def resume(state: State, event: events.PromptResumed) -> None:
 
 def _list_unlinked_inputs(item: Queued) -> list[str]:
     """Returns the digests of the nodes that ComfyUI runs for a job, and that depend on no other node."""
-    return [item.plan.digests[node] for node in item.plan.inputs if not graph.links(item.prompt[node])]
+    return [item.plan.digests[node] for node in item.plan.input_sockets if not graph.links(item.prompt[node])]
 
 
 def _set_latest(state: State, item: Queued) -> None:

@@ -32,6 +32,7 @@ from ..core.gpus import GPU
 from ..core.placement import explanations, origins, situations
 from ..core.placement.routes import Cause, Engine
 from ..core.queued import Held, Inputs, Outputs, Queued
+from ..core.state import State
 from ..core.timing.estimates import TOGETHER
 from ..core.timing.forecast import HERE
 from ..core.workers.job import Job
@@ -224,9 +225,18 @@ class Turn(progress.ProgressHandler):
             decision = self._dispatcher.decide(question, INTERRUPT_SECONDS)
             if decision.choice is actions.Choice.FREE_MEMORY:
                 memory.evict_weights()
+            elif decision.choice is actions.Choice.COMPUTE_INPUTS:
+                self._compute_own_inputs(decision.inputs)
             elif decision.choice is not actions.Choice.WAIT:
                 log.debug("distorch: the prompt's turn is decided (%s): %s", decision.choice.name, decision.reason)
                 return decision.job
+
+    def _compute_own_inputs(self, nodes: Collection[str]) -> None:
+        """Runs the nodes whose data this prompt's job needs before it can start."""
+        try:
+            self._compute_inputs(self._item, nodes, next(iter(self._plan.loaders)))
+        except comfy.model_management.InterruptProcessingException:
+            comfy.model_management.interrupt_current_processing()  # The caller's next round takes the flag.
 
     def _ask_placement(self, must_stay: bool) -> tuple[JobData | None, actions.Placed]:
         """Reads the facts that the core needs from the cluster. Returns the prompt's job and the core's reply."""
@@ -413,7 +423,8 @@ class Turn(progress.ProgressHandler):
             self._offer_outputs()
             self._dispatcher.read_queue()  # The planning thread may be waiting for the cluster.
             for item in self._dispatcher.ask(events.SamplingBegan(), actions.ComputeInputs).items:
-                self._compute_inputs(item, node_id)
+                missing = self._dispatcher.query(functools.partial(State.list_missing_inputs, item=item))
+                self._compute_inputs(item, missing, node_id)
         except comfy.model_management.InterruptProcessingException:
             comfy.model_management.interrupt_current_processing()  # for the sampler, which reports it
         except Exception:  # ComfyUI would report it as an error of the running sampler
@@ -452,31 +463,26 @@ class Turn(progress.ProgressHandler):
             entry = self._cache.get_local(node) if self._plan.mode is Mode.SHARED else None
             outputs = self._find_local(node) if entry is None else entry.outputs
             if outputs is not None and digest not in self._offered:
-                found[digest] = local.make_held(
-                    outputs, self._plan.shareable[node] if node in self._plan.inputs else ()
-                )
+                found[digest] = local.make_held(outputs, self._plan.input_sockets.get(node, ()))
         self._offered.update(found)
         self._dispatcher.post(events.OutputsHeld(found))
 
     def _hold(self, item: Queued, node: str, held: Held) -> None:
         self._dispatcher.post(events.OutputsHeld({item.plan.digests[node]: held}, is_of_running=False))
 
-    def _compute_inputs(self, item: Queued, sampler: str) -> None:
-        """Runs the nodes of a queued prompt that need a local model.
-
-        That model is loaded now, and no other is in use.
-        """
+    def _compute_inputs(self, item: Queued, nodes: Collection[str], sampler: str) -> None:
+        """Runs some of a prompt's nodes that no child can. A model that they need is loaded, and none is in use."""
         call = functools.partial(execution.get_output_data, local.NO_PROMPT, sampler)
         evaluator = Evaluator(
             item.prompt, {}, call, functools.partial(self._find_known, item), functools.partial(self._keep, item)
         )
-        for node in self._dispatcher.query(lambda state: item.cut(state.held).missing):
+        for node in nodes:
             reason = f"the output of {graph.describe_node(item.prompt, node)} is not plain data"
             try:
                 outputs = local.run_now(evaluator.evaluate(node))
                 held = self._held.get(item.plan.digests[node])
-                if held is None or not item.plan.shareable[node] <= (held.sockets or frozenset()):
-                    self._hold(item, node, local.make_held(outputs, item.plan.shareable[node]))
+                if held is None or not item.plan.input_sockets[node] <= (held.sockets or frozenset()):
+                    self._hold(item, node, local.make_held(outputs, item.plan.input_sockets[node]))
             except Unavailable as e:
                 reason = str(e)
             except comfy.model_management.InterruptProcessingException:
@@ -489,7 +495,7 @@ class Turn(progress.ProgressHandler):
         digest = item.plan.digests[node]
         kind = item.plan.classes[node]
         twin = next((own for own, known in self._plan.digests.items() if known == digest), None)
-        if twin is not None and (outputs := self._find_local(twin)) is not None:
+        if self._has_keys and twin is not None and (outputs := self._find_local(twin)) is not None:
             return outputs
         if held := self._held.get(digest):
             return held.outputs
@@ -506,8 +512,9 @@ class Turn(progress.ProgressHandler):
         value = item.prompt[node]
         kind = item.plan.classes[node]
         uses_model = not item.plan.objects.isdisjoint(graph.links(value).values())
-        if (uses_model or node in item.plan.inputs) and not kind.may_change and not kind.is_output:
-            sockets = local.find_data_sockets(outputs) if node in item.plan.shareable else None
+        if (uses_model or node in item.plan.input_sockets) and not kind.may_change and not kind.is_output:
+            is_shareable = node in item.plan.shareable or node in item.plan.input_sockets
+            sockets = local.find_data_sockets(outputs) if is_shareable else None
             self._hold(item, node, Held(outputs, sockets, inputs, files.stamp(value)))
 
 

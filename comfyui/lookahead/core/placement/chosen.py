@@ -9,7 +9,7 @@ from ....prompts.graph import Link
 from ...reasons import Reason
 from .. import events
 from ..actions import Choice, Decision
-from ..queued import EVERY_GPU, Running
+from ..queued import EVERY_GPU, Running, list_held
 from ..retries import backoffs, stalls
 from ..state import State
 from ..workers import jobs, ownership
@@ -70,8 +70,13 @@ def decide_job(
         return Decision(Choice.USE_JOB if is_usable else Choice.WAIT, f"you chose {gpu}", job)
     if state.pool.find_worker(gpu).stage is Stage.RELEASING:
         return Decision(Choice.WAIT, f"{gpu}'s child is releasing its models")
+    job_plan = state.find_output_plan(plan, gpu) or plan
+    missing = sorted(job_plan.inputs.keys() - list_held(job_plan, state.held)) if is_direct else []
+    if missing and not running.has_computed_inputs:
+        running.has_computed_inputs = True
+        return Decision(Choice.COMPUTE_INPUTS, Reason.NEEDS_LOCAL_DATA(), inputs=tuple(missing))
     child = state.pool.find_own(gpu) or state.pool.choose_child(gpu)
-    if obstacle := _find_obstacle(state, running, child):
+    if obstacle := Reason.NEEDS_LOCAL_DATA() if missing else _find_obstacle(state, running, child):
         _leave_to_agent(state, running, purpose, obstacle)
     elif child is not None and child.is_idle:
         running.has_had_chosen_job = True

@@ -251,6 +251,9 @@ def check_move(state: State, plan: Plan, place: str, engine: Engine) -> Clause |
         return rejection
     if engine is not Engine.COMFYUI and not allows_agents(state, plan, place):
         return Reason.ONLY_AGENT(place=name_place(place), cause=explain_agent(state, plan, place))
+    inputs = (state.find_output_plan(plan, place) or plan).inputs
+    if engine is Engine.COMFYUI and not all(plan.classes[node].is_pure for node in inputs):
+        return Reason.NEEDS_LOCAL_DATA()
     if place == TOGETHER and state.settings.prepares_next and state.preview is not None:
         return Reason.PREPARES_NEXT()
     can_have_job = place != TOGETHER and state.settings.samples_ahead

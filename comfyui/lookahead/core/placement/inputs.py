@@ -16,7 +16,7 @@ from . import choices, outlook, schedule
 
 def list_needed_soon(state: State) -> list[Queued]:
     """Returns the prompts that a GPU could start during the running one, if ComfyUI computed their inputs now."""
-    if not any(item.plan.inputs for item in state.window) or not state.pool.ready_count:
+    if not any(item.plan.input_sockets for item in state.window) or not state.pool.ready_count:
         return []
     deadline = (1 - schedule.TOLERANCE) * outlook.forecast_first_turn(state)
     planned = outlook.make_schedule(state, needs_inputs=False)
@@ -30,8 +30,9 @@ def list_needed_soon(state: State) -> list[Queued]:
     if not deadline:  # Nothing is measured yet.
         items += list(filter(state.is_eligible, state.window))[: len(idle)]
     computed = set(state.latest.plan.digests.values() if state.latest else ())  # A later prompt may add to these.
-    lacking = (item for item in items if state.needs_early_inputs(item.plan) and item.cut(state.held).missing)
-    return [item for item in lacking if not item.list_impossible_inputs(state.held, computed)]
+    known = computed.union(state.held)
+    lacking = ((item, state.list_missing_inputs(item)) for item in items)
+    return [item for item, missing in lacking if missing and not item.list_impossible_inputs(missing, known)]
 
 
 def forget_failing_classes(state: State, digests: Container[object]) -> None:
@@ -44,10 +45,10 @@ def forget_failing_classes(state: State, digests: Container[object]) -> None:
 
 def give_up(state: State, item: Queued, node: str, reason: str) -> None:
     """Leaves the nodes that need one of a prompt's inputs to ComfyUI, unless that input has arrived."""
-    if node not in item.cut(state.held).missing:
+    if node not in state.list_missing_inputs(item):
         return
     item.unavailable.add(node)
-    item.is_refused = item.plan.loaders.keys().isdisjoint(item.cut(state.held).prompt)
+    item.is_refused = any(item.plan.loaders.keys().isdisjoint(cut.prompt) for cut in state.cut_jobs_with_inputs(item))
     state.records.note_reason(item.id, reason)
     note = Reason.NO_EARLY_INPUT(cause=reason) if item.is_refused else Reason.SOME_EARLY_INPUTS(cause=reason)
     state.notes.report(note)
@@ -55,12 +56,12 @@ def give_up(state: State, item: Queued, node: str, reason: str) -> None:
 
 def give_up_impossible(state: State) -> None:
     """Gives up the inputs that ComfyUI could compute early only by running a node with side effects."""
-    if not state.candidates.spare_count or not any(item.plan.inputs for item in state.window):
+    if not state.candidates.spare_count or not any(item.plan.input_sockets for item in state.window):
         return
-    earlier = set(state.latest.plan.digests.values() if state.latest else ())
+    known = set(state.latest.plan.digests.values() if state.latest else ()).union(state.held)
     waiting = state.list_waiting()
     for item in state.window:
-        if item in waiting and state.is_eligible(item) and state.needs_early_inputs(item.plan):
-            for node, reason in item.list_impossible_inputs(state.held, earlier):
+        if item in waiting and state.is_eligible(item):
+            for node, reason in item.list_impossible_inputs(state.list_missing_inputs(item), known):
                 give_up(state, item, node, reason)
-        earlier.update(item.plan.digests.values())
+        known.update(item.plan.digests.values())

@@ -39,9 +39,9 @@ def decide_turn(state: State, running: Running) -> Decision:
     if route.engine is not Engine.COMFYUI and not _needs_relaying_job(state, running):
         return Decision(Choice.COMPUTE, route.reason)
     cut = state.cut_job(running.item, route.gpu, state.held)
-    if cut.missing:
+    if cut.missing and route.engine is not Engine.COMFYUI:
         return route_events.give_up(state, running, Reason.NEEDS_LOCAL_DATA())
-    if not cut.targets:
+    if not cut.targets and not running.item.unavailable:
         running.route = Route(HERE, Reason.HAS_RESULT(), Cause.CACHE)
         return Decision(Choice.COMPUTE, running.route.reason)
     return _start_job(state, running)

@@ -12,6 +12,7 @@ from ....prompts.plan import Plan
 from .. import events
 from ..placement import filters
 from ..retries.versions import Reference
+from ..queued import list_held
 from ..state import State
 from . import jobs
 from .job import Purpose
@@ -64,11 +65,15 @@ def start_due(state: State) -> None:
             continue
         assert state.versions.reference is not None
         item, results = state.versions.reference
-        assert item.plan.output_plan is not None
-        cut = item.plan.output_plan.cut(lambda _: False)
+        plan = item.plan.output_plan
+        assert plan is not None
+        cut = plan.cut((list_held(plan, state.held) & plan.inputs.keys()).__contains__)
+        if cut.missing:
+            state.versions.reference = None
+            return
         job = jobs.create(state, item, cut, gpu, Purpose.VERSION, "its version of ComfyUI is not proven for it")
         job.has_output_plan = True
         job.cut = cut
         job.subject = results
         state.tests.append(job)
-        jobs.prepare(state, job, child, {})
+        jobs.prepare(state, job, child, state.held)
