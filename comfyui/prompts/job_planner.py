@@ -389,7 +389,7 @@ class JobPlanner:
     def find_direct_obstacle(self, child_prompt: Prompt, inputs: dict[str, str]) -> str:
         """Returns a clause on why a child cannot run a job with the user's loaders, or "".
 
-        Run on must repeat that job's image, and could not start it before ComfyUI has computed its inputs.
+        Run on must repeat that job's image. ComfyUI can compute an input before that job only if it needs no model.
         """
         if node := find_cluster_node({node: self.prompt[node] for node in child_prompt}):
             return f"{graph.describe_node(self.prompt, node)} uses the cluster"
@@ -398,7 +398,7 @@ class JobPlanner:
                 return f"{file} is only on {' and '.join(pcs)}"
             if node in self.moves and self.classes[node].obstacle:
                 return f"{graph.describe_node(self.prompt, node)} {self.classes[node].obstacle}"
-        return next(iter(inputs.values()), "")
+        return next((reason for node, reason in inputs.items() if self.taken[node] or self.sizes[node]), "")
 
     def plan(self) -> Plan:
         enabled = set(self.order)

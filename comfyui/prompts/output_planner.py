@@ -155,8 +155,19 @@ class _OutputPlanner(JobPlanner):
 
     def place(self, node: str) -> None:
         reason = self.find_own_obstacle(node, is_local_loader=False)
-        if reason := f"{graph.describe_node(self.prompt, node)} {reason}" if reason else self.find_blocked_input(node):
+        if reason and self.is_sent_by_comfyui(node):
+            self.inputs[node] = f"{graph.describe_node(self.prompt, node)} {reason}"
+        elif reason:
+            self.blocked.setdefault(node, f"{graph.describe_node(self.prompt, node)} {reason}")
+        elif reason := self.find_blocked_input(node):
             self.blocked.setdefault(node, reason)
+
+    def is_sent_by_comfyui(self, node: str) -> bool:
+        """Returns whether the job waits for a node that no child can run, such as the loader of an upload."""
+        is_before_samplers = node in self.needed and node not in self.sampled
+        is_for_sampling = any((node, socket) in self.sampling_links for socket in self.sockets[node])
+        has_model = self.taken[node] or self.sizes[node] or self.is_loader(node)
+        return is_before_samplers and is_for_sampling and not has_model and self.has_only_data(node)
 
     def find_own_obstacle(self, node: str, is_local_loader: bool) -> str:
         kind = self.classes[node]
@@ -167,14 +178,15 @@ class _OutputPlanner(JobPlanner):
         return kind.obstacle or (FAILS_IN_CHILD if self.prompt[node]["class_type"] in self.failing else "")
 
     def is_target(self, node: str) -> bool:
-        if node not in self.needed or node in self.blocked or self.classes[node].is_output:
+        if node not in self.needed or node in self.blocked or node in self.inputs or self.classes[node].is_output:
             return False
         if self.is_lazy(node) and node in self.after_optional_sampler:
             return True
         return self.is_likely_costly(node)
 
     def list_job_nodes(self) -> set[str]:
-        return set(ancestors(self.prompt, filter(self.is_target, self.order))) - self.blocked.keys()
+        needed = ancestors(self.prompt, filter(self.is_target, self.order), self.inputs.__contains__)
+        return set(needed) - self.blocked.keys() - self.inputs.keys()
 
     def keep_shared_models(self) -> None:
         """Leaves a pack's costly node to ComfyUI if a node outside the job gets one of its models."""
@@ -209,8 +221,8 @@ class _OutputPlanner(JobPlanner):
 
     def make_child_node(self, node: str) -> Node:
         """Only a lazy node can have a blocked input."""
-        if node in self.blocked:
-            return make_stand_in(INPUT_NODE, reason=self.blocked[node])
+        if reason := self.inputs.get(node) or self.blocked.get(node):
+            return make_stand_in(INPUT_NODE, reason=reason)
         return graph.with_inputs(self.prompt[node], {})
 
     def resolve_constants(self, node: str) -> Node:
@@ -246,7 +258,7 @@ class _OutputPlanner(JobPlanner):
             node: Move(name=self.name_model(node)) for node in self.order if node in loaders or self.is_loader(node)
         }
         planned = super().plan()
-        in_job = planned.child_prompt.keys() - self.blocked.keys()
+        in_job = planned.child_prompt.keys() - self.blocked.keys() - self.inputs.keys()
         if planned.loaders.keys().isdisjoint(in_job):
             return Plan(obstacle=planned.obstacle)
         return dataclasses.replace(

@@ -28,7 +28,7 @@ class Videos(unittest.TestCase):
     def test_comfyui_loads_a_video_whose_sound_a_sampler_needs(self):
         plan = self.plan_with(1)
         self.assertEqual((list(plan.inputs), plan.shareable["video"]), (["video"], {1}))
-        self.assertIn("only ComfyUI can read", plan.direct_obstacle)
+        self.assertEqual((plan.direct_obstacle, plan.output_plan.inputs), ("", plan.inputs))
 
     def test_a_loader_runs_early_only_without_a_batch_or_a_url(self):
         self.assertEqual(
@@ -97,7 +97,7 @@ class Failures(Script):
         digest = self.state.running.item.plan.digests["upload"]
         self.report(events.OutputsHeld({digest: Held([["latent"]], frozenset([0]))}))
         self.assertEqual((self.job.item.id, self.job.cut.sent), ("1", ["upload"]))
-        self.assertIn("node upload (OtherUpload) fails", self.job.plan.direct_obstacle)
+        self.assertIn("node upload (OtherUpload) fails", self.job.plan.inputs["upload"])
 
     def test_another_upload_gets_no_failing_job_and_the_tab_names_the_list(self):
         self.fail_job(["second", "third"])

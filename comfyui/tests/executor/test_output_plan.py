@@ -221,15 +221,23 @@ class Targets(unittest.TestCase):
 
 
 class Obstacles(unittest.TestCase):
-    def test_obstacle_of_the_only_sampler_prevents_the_job(self):
+    def test_comfyui_sends_the_data_of_a_node_that_no_child_can_run(self):
         for changes, text in (
             (starting_with("Service"), "node first (Service) calls a web service"),
             (starting_with("OtherVideo", 1), "only ComfyUI can read"),
-            (starting_with("OtherLoop", 1), "begins a loop"),
             (starting_with("Writer"), "fails in the child process"),
-            ({"sampler": node("ShowingSampler", model=MODEL)}, "shows or saves its result"),
         ):
             found = plan_outputs(failing={"Writer"}, **changes)
+            self.assertEqual((set(found.targets), found.cut(lambda _: False).missing), (PLAIN_TARGETS, ["first"]), text)
+            self.assertIn(text, found.inputs["first"])
+
+    def test_obstacle_of_the_only_sampler_prevents_the_job(self):
+        for changes, text in (
+            (starting_with("Service", vae=VAE), "node first (Service) calls a web service"),
+            (starting_with("OtherLoop", 1), "begins a loop"),
+            ({"sampler": node("ShowingSampler", model=MODEL)}, "shows or saves its result"),
+        ):
+            found = plan_outputs(**changes)
             self.assertEqual(found.targets, (), text)
             self.assertIn(text, found.obstacle)
 
@@ -358,11 +366,11 @@ class BothPlans(unittest.TestCase):
     def test_output_plan_with_fewer_samplers_is_dropped(self):
         second = sampler(extra=["service", 0])
         for changes in ({"second": second, "show": node("Save", latent=["second", 0])}, with_switch(second)):
-            found = plan_all(service=node("Service"), **changes)
+            found = plan_all(service=node("Service", vae=VAE), **changes)
             self.assertEqual((set(found.loaders), found.output_plan, found.obstacle), ({"sampler", "second"}, None, ""))
 
     def test_obstacle_of_the_output_plan_is_reported_if_no_job_remains(self):
-        found = plan_all(image=node("Service"), **with_wrapper())
+        found = plan_all(image=node("Service", vae=VAE), **with_wrapper())
         self.assertEqual((found.targets, found.obstacle), ((), "node image (Service) calls a web service"))
 
     def test_prompt_that_uses_the_cluster_has_no_output_plan(self):

@@ -67,6 +67,24 @@ class DirectQueue(unittest.TestCase):
         self.assertEqual(own.local_steps, STEPS)
         self.assertTrue(served.values.equal(own.values))
 
+    def test_a_packs_own_sampler_gets_an_upload(self):
+        def make_upload():
+            prompt = make_wrapped_prompt()
+            seed = find_seed(prompt)
+            self.comfyui.request("/library/upload", {str(seed): seed})
+            return {**prompt, "latent": node("ETN_LoadImageCache", key=str(seed))}
+
+        self.assert_from_second_gpu(self.run_chosen(make_upload()))
+        prompts = [make_upload(), make_upload()]
+        _, pause = self.rig.hold({"sampler": node("Pause", seed=0)})
+        gate = self.comfyui.close_gate("parent", find_seed(prompts[0]))
+        ids = self.rig.queue_ahead(prompts)
+        self.comfyui.open_gate(pause)
+        self.comfyui.wait_at_gate(gate)
+        self.rig.settle()
+        self.comfyui.open_gate(gate)
+        self.assert_from_second_gpu(self.comfyui.wait_for_result(ids[1]))
+
     def test_a_loader_that_the_agent_cannot_replace_is_served(self):
         loader = node("UNETLoader", unet_name=MODEL, weight_dtype="fp8_e4m3fn")
         prompts = [{**make_ancestral_prompt(), "loader": loader} for _ in range(3)]

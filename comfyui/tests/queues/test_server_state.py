@@ -6,7 +6,7 @@
 import contextlib
 import sqlite3
 
-from rig import WITH_AGENT
+from rig import OTHER_PC, WITH_AGENT
 from rig.scene import Scene
 from rig.workflows import find_seed, make_prompt, make_sampler, node, write_lora
 
@@ -55,9 +55,22 @@ class Inputs(Scene):
         self.assert_like_alone(prompts, results)
         return results[1]
 
+    def assert_from_guest(self, result):
+        self.assert_served(result)
+        (gpu,) = self.rig.read_status()["gpus"]
+        self.assertEqual(gpu["engine"], "comfyui", gpu["engine_text"])
+
     def test_comfyui_reads_kritas_upload_early_and_once(self):
-        self.assert_served(self.run_pair([self.make_upload("ETN_LoadImageCache") for _ in range(2)]))
+        self.assert_from_guest(self.run_pair([self.make_upload("ETN_LoadImageCache") for _ in range(2)]))
         self.assertNotIn("ETN_LoadImageCache) failed", self.read_log())
+
+    def test_run_on_reads_an_upload_once_before_its_job(self):
+        self.comfyui.run(self.make_upload("ETN_LoadImageCache"))  # ComfyUI's cache then has the same node id.
+        prompt = self.make_upload("ETN_LoadImageCache")
+        result = self.comfyui.run(prompt, distorch_run_on=OTHER_PC)
+        self.assert_counts(result, 0, 0)
+        self.assertIn("may round differently", result.text + self.read_log())
+        self.assert_like_alone([prompt], [result])
 
     def test_an_unknown_loader_of_uploads_gains_once_it_is_listed(self):
         self.addCleanup(self.comfyui.request, "/distorch/retry", {})
@@ -71,4 +84,4 @@ class Inputs(Scene):
     def test_comfyui_sends_a_videos_sound(self):
         sound = node("CopyLatent", samples=["video", 2])
         prompt = make_prompt(video=node("VHS_LoadVideo", video=7), latent=sound, sampler=make_sampler(denoise=0.5))
-        self.assert_served(self.run_pair([make_prompt(), prompt]))
+        self.assert_from_guest(self.run_pair([make_prompt(), prompt]))

@@ -213,6 +213,7 @@ def list_direct_causes(found, plan, is_guest=False):
     if job is plan and (cause := plan.direct_obstacle or plan.replay_obstacle):
         yield f"only an agent's job: {cause}"
         return
+    yield from (reason for node, reason in job.inputs.items() if not job.classes[node].is_pure)
     if is_guest and job.guest_obstacle:
         yield job.guest_obstacle
     for node in graph.ancestors(job.child_prompt, job.targets, job.guest_inputs.__contains__) if is_guest else ():
