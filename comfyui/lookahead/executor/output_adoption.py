@@ -24,7 +24,7 @@ from ..core.queued import Inputs, Outputs
 from ..driver.dispatcher import Dispatcher
 from ..driver.job_data.preparation import JobData
 from ..driver.planning import files
-from ..outputs import absent, description, lineage, pack_files, replaced_code, results, tracer
+from ..outputs import absent, description, lineage, pack_files, replaced_code, results, shown, tracer
 from ..variables import labels, model_caches, usage
 from . import local
 from .call_answers import CallAnswers
@@ -167,6 +167,7 @@ class OutputAdoption(JobReader):
         self, node: str, call: Call, instance: Any, inputs: Inputs, key: lineage.Key, result: results.Result
     ) -> Any:
         skipped = absent.SkippedNode(functools.partial(_run_skipped, call, instance, inputs, results.read_generators()))
+        ui = self._show(result["shown"]) if result["shown"] else {}
         if result["leaves_state"]:
             self._stateful.append(skipped)
         states = result["generators_after"]
@@ -181,7 +182,12 @@ class OutputAdoption(JobReader):
             results.make_proxy(skipped, key, socket, inputs) if listed is None else listed
             for socket, listed in enumerate(result["outputs"])
         ]
-        return outputs, {}, False, False
+        return outputs, ui, False, False
+
+    def _show(self, sent: shown.Shown) -> dict[str, list[Any]]:
+        """The job may stem from another prompt with the same nodes, so the metadata are those of the running one."""
+        item = self._dispatcher.query(lambda state: state.running.item if state.running else self._job.item)
+        return shown.unpack(sent, item.prompt, item.extra_data.get("extra_pnginfo"))
 
     def _name(self, node: str) -> str:
         return graph.describe_node(self._job.item.prompt, node)

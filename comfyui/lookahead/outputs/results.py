@@ -19,6 +19,7 @@ from ..core.queued import Inputs
 from ..variables.usage import Usage
 from . import absent, lineage, tracer
 from .lineage import Traced
+from .shown import Shown
 
 Generators = dict[str, Any]  # The states of the global random generators, by name.
 
@@ -34,6 +35,7 @@ class Conditions(TypedDict):
 
 class Result(TypedDict):
     outputs: list[list[Any] | None]  # It has None for each output that holds objects.
+    shown: Shown
     is_repeated: bool  # ComfyUI runs the node too, for those objects. Otherwise it has proxies for them.
     files: Stamps  # Those that the node and its ancestors have read. A guest has only those of pack_files.
     variables: Usage
