@@ -350,10 +350,13 @@ class JobPlanner:
         costly = (node for node in in_job if not self.classes[node].is_builtin and self.is_likely_costly(node))
         return sorted((node, users[model]) for node in costly for model in self.taken[node] if model in users)
 
+    def list_showing(self, adoptable: Collection[str]) -> list[str]:
+        """Returns the packs' output nodes that ComfyUI must run too."""
+        return sorted(node for node in adoptable if self.classes[node].is_output and not self.classes[node].is_builtin)
+
     def explain_replayed(self, in_job: Collection[str], adoptable: Collection[str]) -> dict[str, str]:
         """Returns the costly nodes that ComfyUI must run too, each with a text that completes "because of"."""
-        of_packs = (node for node in sorted(adoptable) if not self.classes[node].is_builtin)
-        causes = {node: "shows or saves its result" for node in of_packs if self.classes[node].is_output}
+        causes = dict.fromkeys(self.list_showing(adoptable), "shows or saves its result")
         for node, user in self.list_sharing(in_job):
             if node in adoptable:
                 causes[node] = f"shares a model with {graph.describe_node(self.prompt, user)}"

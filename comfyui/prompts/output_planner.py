@@ -173,16 +173,20 @@ class _OutputPlanner(JobPlanner):
         kind = self.classes[node]
         if any((node, socket) in self.sampling_links for socket in kind.local_sockets):
             return "has an output that only ComfyUI can read"
-        if kind.is_output and node in self.samplers:
-            return "shows or saves its result"
         return kind.obstacle or (FAILS_IN_CHILD if self.prompt[node]["class_type"] in self.failing else "")
 
     def is_target(self, node: str) -> bool:
-        if node not in self.needed or node in self.blocked or node in self.inputs or self.classes[node].is_output:
+        if node not in self.needed or node in self.blocked or node in self.inputs:
             return False
+        if self.classes[node].is_output:
+            return node in self.samplers
         if self.is_lazy(node) and node in self.after_optional_sampler:
             return True
         return self.is_likely_costly(node)
+
+    def list_showing(self, adoptable: Collection[str]) -> list[str]:
+        """A child returns a sampler's previews with its outputs."""
+        return []
 
     def list_job_nodes(self) -> set[str]:
         needed = ancestors(self.prompt, filter(self.is_target, self.order), self.inputs.__contains__)

@@ -39,6 +39,7 @@ READING_EVENTS: dict[str, Callable[[Any], str]] = {
 SOURCE_ENDINGS = (".py", ".pyc")  # ComfyUI too keeps running the code that it has imported.
 FILE_EVENTS = frozenset(("open", "os.listdir", "os.scandir"))
 LOCAL_PATH = re.compile(r"(?![\\/]{2})[^\n\0]{2,260}")  # A network path would make Windows contact its host.
+NAMING_MODULES = ("nodes", "comfy_api.latest._ui")  # They draw the name of a preview from Python's generator.
 MIN_COSTLY_SECONDS = 2.0  # Of CPU time. Runtimes such as ONNX allocate nothing through PyTorch.
 
 
@@ -49,10 +50,12 @@ class Activity:
     may_list: bool = False  # Its class is known to list a model folder only to find the files that it names.
     has_seeded: bool = False  # It has called torch.manual_seed.
     seeded: set[str] = dataclasses.field(default_factory=set)  # The other global generators that it has seeded.
+    # Python's generator still has this state if the node has drawn nothing but the names of previews.
+    state_after_names: tuple[Any, ...] = dataclasses.field(default_factory=random.getstate)
     has_sent_message: bool = False  # To ComfyUI's page.
     read: file_stamps.Stamps = dataclasses.field(default_factory=dict)
     named: file_stamps.Stamps = dataclasses.field(default_factory=dict)  # Paths in its inputs, and listed folders.
-    written: set[str] = dataclasses.field(default_factory=set)  # In the folder that stands for ComfyUI's temp folder.
+    written: set[str] = dataclasses.field(default_factory=set)  # In the child's own temp or output folder.
     denied: str = ""  # A denied file access by native code. It completes "the node".
     unverified: str = ""  # In a guest: a file or a folder of its own PC that a pack has tried to read.
     unsupplied: str = ""  # In a guest: a model that it has looked for, and that the job does not name.
@@ -84,6 +87,7 @@ class NodeWatch:
             self._follow_model_searches()
         self._follow(torch, "manual_seed", lambda activity, _: setattr(activity, "has_seeded", True))
         self._follow(random, "seed", lambda activity, _: activity.seeded.add("python"))
+        self._follow_names()
         self._follow(np.random, "seed", lambda activity, _: activity.seeded.add("numpy"))
         # A node that resets the peak would hide its allocations.
         self._follow(torch.cuda, "reset_peak_memory_stats", lambda activity, _: setattr(activity, "has_used_gpu", True))
@@ -164,6 +168,20 @@ class NodeWatch:
 
         setattr(module, name, call_and_note)
 
+    def _follow_names(self) -> None:
+        original = random.choice
+
+        @functools.wraps(original)
+        def choice(seq: Any) -> Any:
+            activity = self._activity if sys._getframe(1).f_globals.get("__name__") in NAMING_MODULES else None
+            if activity is None or random.getstate() != activity.state_after_names:
+                return original(seq)
+            chosen = original(seq)
+            activity.state_after_names = random.getstate()
+            return chosen
+
+        vars(random)["choice"] = choice
+
     def _follow_model_searches(self) -> None:
         """A guest's folders have only the job's models, so a search may end differently than on the sender's PC."""
         find_path = folder_paths.get_full_path
@@ -206,11 +224,12 @@ class NodeWatch:
                 activity.named.setdefault(path, file_stamps.stamp(path))
         elif not arguments[2] & WRITING_FLAGS:
             self._note_read(activity, path)
-        elif caller == provenance.PACK:
+        elif caller == provenance.PACK or _is_in(folder_paths.get_output_directory(), path):
             self._note_write(activity, path)
 
     def _note_write(self, activity: Activity, path: str) -> None:
-        if path.startswith(os.path.join(folder_paths.get_temp_directory(), "")):
+        """A guest may write into its output folder, which is a scratch folder."""
+        if _is_in(folder_paths.get_temp_directory(), path) or _is_in(folder_paths.get_output_directory(), path):
             activity.written.add(path)
 
     def _note_file(self, activity: Activity, path: str, is_of_pack: bool) -> None:
@@ -263,3 +282,7 @@ class NodeWatch:
             if origin not in (provenance.TORCH, provenance.LIBRARY):
                 return file
         return ""
+
+
+def _is_in(folder: str, path: str) -> bool:
+    return path.startswith(os.path.join(folder, ""))

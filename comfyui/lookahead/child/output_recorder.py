@@ -9,7 +9,6 @@ import contextlib
 import dataclasses
 import functools
 import itertools
-import os
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -30,7 +29,7 @@ from ..core.queued import Inputs, Outputs
 from ..driver.hardware import memory
 from ..driver.job_data import answers
 from ..driver.job_data.readiness_job import TestKernels
-from ..outputs import description, lineage, results, tracer
+from ..outputs import description, lineage, results, shown, tracer
 from ..outputs.lineage import Traced
 from ..protocol import guest, messages
 from ..variables import usage
@@ -68,6 +67,7 @@ class _Run:
     has_changed_model: bool = False  # It has changed modules, and the child may still keep that model.
     leaves_state: bool = False  # See results.Result.
     leaves_local_state: bool = False  # That state is in a function, or in an object that ComfyUI has too.
+    shown_values: shown.Shown = dataclasses.field(default_factory=dict)
     last_step: list[Any] = dataclasses.field(default_factory=list)
     first_steps: first_steps.FirstSteps | None = None
     calls: list[str] | None = None  # The names of its model calls' results, if it sends those. See _sends_calls.
@@ -389,21 +389,24 @@ class OutputRecorder:
         if run.activity.has_used_gpu:
             self._used_models.update(before)
 
-    def _may_adopt(self, run: _Run, outputs: Outputs, shown: dict[str, Any]) -> bool:
+    def _may_adopt(self, run: _Run, outputs: Outputs, ui: dict[str, Any]) -> bool:
         """Returns False for a cheap node, and for one before the samplers that shows something or changes modules.
 
-        A guest sends cheap data too. See Plan.for_guest.
+        A guest sends cheap data too. See Plan.for_guest. It keeps the previews of a sampler or a later node in run.
         """
         activity = run.activity
         is_worth_sending = activity.is_costly or self._is_guest and all(map(values.is_data, outputs))
         is_sampled = run.node in self._job["sampled"]
         if run.conditions is None or not is_worth_sending and not run.is_forced:
             return False
-        if any(shown.values()) or activity.has_sent_message or any(map(os.path.exists, activity.written)):
+        packed = shown.pack(ui, activity.written, [outputs, run.variables.usage["assigned"]])
+        if packed is None or activity.has_sent_message:
             if is_sampled:
-                raise MustStay("shows or saves its result")
+                raise MustStay("saves its result, or shows more than images and texts")
             return False
-        return is_sampled or not run.has_changed_modules
+        if is_sampled:
+            run.shown_values = packed
+        return is_sampled or not run.has_changed_modules and not any(ui.values())
 
     def _may_keep_objects(self, run: _Run) -> bool:
         """Returns whether ComfyUI may skip a node, and get proxies for its objects.
@@ -447,6 +450,8 @@ class OutputRecorder:
                 proxy = results.make_proxy(None, run.conditions["key"], socket, _with_proxies(run.inputs))
                 outputs[socket] = _attach_proxy(outputs[socket], proxy)
         after = results.read_generators()
+        if after["python"] == run.activity.state_after_names:
+            after["python"] = generators["python"]
         of_torch = call_results.list_generators()
         used = [
             name for name in after if after[name] != generators[name] or run.activity.has_seeded and name in of_torch
@@ -460,6 +465,7 @@ class OutputRecorder:
         missing: file_stamps.Stamps = dict.fromkeys(sorted(self.watch.missing) if run.has_pack_code else (), ())
         result: results.Result = {
             "outputs": data,
+            "shown": run.shown_values,
             "is_repeated": is_repeated,
             "files": {**self.entries.list_files(readers), **missing},
             "variables": run.variables.usage,
@@ -492,6 +498,7 @@ class OutputRecorder:
             return
         result: results.Result = {
             "outputs": [],
+            "shown": {},
             "is_repeated": True,
             "files": {},
             "variables": usage.make_empty(),

@@ -9,6 +9,7 @@ import json
 import logging
 import math
 import os
+import random
 import sys
 import types
 
@@ -21,6 +22,7 @@ import folder_paths
 import latent_preview
 import script
 import torch
+from PIL import Image, PngImagePlugin
 
 
 class Node:
@@ -273,6 +275,30 @@ class SaveLatent(SaveImage):
         return {**super().run(samples["samples"], **inputs), "result": (samples,)}
 
 
+class PreviewImage(Node):
+    """Writes PNG files into the temp folder. As in ComfyUI, their names come from Python's global generator."""
+
+    INPUTS = {"images": "IMAGE"}
+    HIDDEN = SaveImage.HIDDEN
+    RETURN_TYPES = ()
+    OUTPUT_NODE = True
+
+    def __init__(self):
+        self.prefix = f"preview{random.choice(range(10**6))}"
+
+    def run(self, images, prompt=None, extra_pnginfo=None):
+        metadata = PngImagePlugin.PngInfo()
+        for key, value in {**({"prompt": prompt} if prompt else {}), **(extra_pnginfo or {})}.items():
+            metadata.add_text(key, json.dumps(value))
+        entries = []
+        for image in images:
+            folder, name, counter, *_ = folder_paths.get_save_image_path(self.prefix, folder_paths.get_temp_directory())
+            entries.append({"filename": f"{name}_{counter:05}_.png", "subfolder": "", "type": "temp"})
+            levels = (255 * image).clip(0, 255).byte().numpy()
+            Image.fromarray(levels).save(os.path.join(folder, entries[-1]["filename"]), pnginfo=metadata)
+        return {"ui": {"images": entries}}
+
+
 NODE_CLASS_MAPPINGS = {
     cls.__name__: cls
     for cls in (
@@ -293,6 +319,7 @@ NODE_CLASS_MAPPINGS = {
         KSampler,
         SaveImage,
         SaveLatent,
+        PreviewImage,
     )
 }
 

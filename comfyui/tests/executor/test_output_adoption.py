@@ -18,6 +18,7 @@ from comfyui.lookahead.variables import model_caches, usage
 CONDITIONS = {"key": [{"name": "Upscale"}], "forwarded": {}}
 RESULT = {
     "outputs": [["the guest's"]],
+    "shown": {},
     "is_repeated": False,
     "files": {},
     "variables": usage.make_empty(),
@@ -53,6 +54,11 @@ class GuestsResult(unittest.TestCase):
         call = mock.AsyncMock(return_value=([["ComfyUI's"]], {}, False, False))
         with mock.patch.object(adoption, "_compare_conditions"):
             return asyncio.run(adoption.run("upscale", call, object(), {}))[0]
+
+    def test_comfyui_runs_a_node_whose_preview_names_a_file(self):
+        entry = {"filename": "other.png", "subfolder": "", "type": "output"}
+        with self.assertLogs("distorch", "ERROR"):
+            self.assertEqual(self.run_node(shown={"images": [entry]}), [["ComfyUI's"]])
 
     def test_its_paths_are_never_read(self):
         with mock.patch.object(file_stamps, "stamp") as stamp:

@@ -231,11 +231,14 @@ class Obstacles(unittest.TestCase):
             self.assertEqual((set(found.targets), found.cut(lambda _: False).missing), (PLAIN_TARGETS, ["first"]), text)
             self.assertIn(text, found.inputs["first"])
 
+    def test_sampler_that_shows_its_result_is_adopted(self):
+        found = plan_outputs(sampler={**sampler(), "class_type": "ShowingSampler"})
+        self.assertEqual((set(found.targets), found.adoptable, found.obstacle), (PLAIN_TARGETS, PLAIN_TARGETS, ""))
+
     def test_obstacle_of_the_only_sampler_prevents_the_job(self):
         for changes, text in (
             (starting_with("Service", vae=VAE), "node first (Service) calls a web service"),
             (starting_with("OtherLoop", 1), "begins a loop"),
-            ({"sampler": node("ShowingSampler", model=MODEL)}, "shows or saves its result"),
         ):
             found = plan_outputs(**changes)
             self.assertEqual(found.targets, (), text)

@@ -17,6 +17,7 @@ import unittest
 from unittest import mock
 
 import torch
+from PIL import Image
 from rig import NEW_SETUP, OTHER_PC, SWITCH_ON, Rig
 from rig.scene import measure_error
 from rig.workflows import LORA, STEPS, make_prompt, make_sampler, node, write_file, write_lora
@@ -249,6 +250,25 @@ class GuestWithAllNodes(GuestScene):
         sampler = make_sampler("AdaptedSampler", model=["adapter", 0])
         prompt = make_guest_prompt(photo=node("Photo", seed=1), adapter=adapter, sampler=sampler)
         self.assertTrue(self.serve(prompt), self.read_engine())
+
+    def test_a_samplers_preview_reaches_the_history_with_the_users_workflow(self):
+        prompt = make_guest_prompt(sampler=make_sampler("PreviewingSampler", model=["lora", 0], saves=False))
+        before = self.count_forwards()
+        result = self.comfyui.run(prompt, distorch_run_on=OTHER_PC, extra_pnginfo={"note": "mine"})
+        self.assertEqual((result.local_steps, self.count_forwards()), (0, before), self.comfyui.read_log())
+        ui = result.history["outputs"]["sampler"]
+        self.assertEqual((ui["text"], [entry["type"] for entry in ui["previews"]]), (["sampled"], ["temp"]))
+        (path,) = self.comfyui.folder.rglob(ui["previews"][0]["filename"])
+        levels = (255 * result.values[0, 0, :3].movedim(0, -1).sigmoid()).byte()
+        with Image.open(path) as image:
+            self.assertEqual(list(image.tobytes()), levels.flatten().tolist())
+            self.assertEqual((json.loads(image.info["prompt"]).keys(), image.info["note"]), (prompt.keys(), '"mine"'))
+
+    def test_a_sampler_that_saves_a_file_runs_in_comfyui(self):
+        self.addCleanup(self.comfyui.request, "/distorch/retry", {})
+        prompt = make_guest_prompt(sampler=make_sampler("PreviewingSampler", model=["lora", 0], saves=True))
+        self.comfyui.run(prompt, distorch_run_on=OTHER_PC)
+        self.assertEqual(len(list(self.comfyui.output.glob("silent*"))), 1, self.comfyui.read_log())
 
     def test_a_file_that_a_guests_pack_lacks_must_be_missing_here_too(self):
         self.assertTrue(self.serve(make_guest_prompt(sampler=make_sampler("OptionalSampler", model=["lora", 0]))))

@@ -253,6 +253,12 @@ class NodeOutputs(Case):
 
         self.assert_stays(build, "ComfyUI repeats KSampler")
 
+    def test_a_sampler_returns_its_preview(self):
+        (served,) = self.assert_served(lambda g: g.load(loader="PickCheckpoint", choice=0).render("ShowingSampler"))
+        (ui,) = (output for output in served.run.outputs.values() if "previews" in output)
+        self.assertEqual(ui["text"], ["sampled"])
+        self.assertTrue((self.pc.base / "temp" / ui["previews"][0]["filename"]).is_file())
+
     def test_side_effects_happen_once(self):
         def sampled_by(name):
             return lambda g: g.load(loader="PickCheckpoint", choice=0).render(name)
@@ -264,8 +270,6 @@ class NodeOutputs(Case):
 
         self.assert_stays(sampled_by("SavingSampler"), r"SavingSampler\) .*tried to write")
         self.assertEqual((self.pc.base / "output/diary.txt").read_text().split(), ["1", "1"])  # One is the reference's.
-        shown = self.assert_stays(sampled_by("ShowingSampler"), r"ShowingSampler\) shows or saves")
-        self.assertIn({"text": ["sampled"]}, shown.run.outputs.values())
         self.assert_stays(sampled_by("TilingSampler"), r"TilingSampler\) changes the modules")
         downloaded = self.assert_stays(downloading, r"DownloadAndRestore\) .*tried to connect")
         self.assertEqual((downloaded.engine, downloaded.counts["downloads"]), ("comfyui", 1))

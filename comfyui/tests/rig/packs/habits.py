@@ -200,6 +200,22 @@ class ShowingSamplerWithModel(SamplerWithModel):
     OUTPUT_NODE = True
 
 
+class PreviewingSampler(nodes.KSampler):
+    """Shows its image and a text, as the samplers of several packs do. It can also save its latent silently."""
+
+    INPUTS = {**nodes.KSampler.INPUTS, "saves": "BOOLEAN"}
+    HIDDEN = nodes.SaveImage.HIDDEN
+    OUTPUT_NODE = True
+
+    def run(self, saves, prompt, extra_pnginfo, **inputs):
+        (latent,) = super().run(**inputs)
+        if saves:
+            nodes.SaveLatent().run(latent, filename_prefix="silent", prompt=None, extra_pnginfo=None)
+        images = latent["samples"][:, :3].movedim(1, -1).sigmoid()
+        previews = nodes.PreviewImage().run(images, prompt, extra_pnginfo)["ui"]["images"]
+        return {"ui": {"previews": previews, "text": ["sampled"]}, "result": (latent,)}
+
+
 class MessagingSampler(nodes.KSampler):
     """Shows something, which only running it reveals."""
 

@@ -370,7 +370,9 @@ def SavingSampler(model: MODEL, positive: CONDITIONING, negative: CONDITIONING, 
 
 @node(LATENT)
 def ShowingSampler(model: MODEL, positive: CONDITIONING, negative: CONDITIONING, latent_image: LATENT, seed: INT):
-    return {"ui": {"text": ["sampled"]}, "result": (sample(model, positive, negative, latent_image, seed),)}
+    latent = sample(model, positive, negative, latent_image, seed)
+    preview = nodes.PreviewImage().save_images(latent["samples"][:, :3].movedim(1, -1))["ui"]
+    return {"ui": {"previews": preview["images"], "text": ["sampled"]}, "result": (latent,)}
 
 
 @node(LATENT)
