@@ -100,7 +100,6 @@ class DirectCalls:
         if traced_options and traced_options != self._traced_options:
             torch.compiler.reset()
             self._traced_options = traced_options
-        self._noise.begin_call()
         self._forbids_tiles = method in UNTILED_METHODS
         try:
             yield

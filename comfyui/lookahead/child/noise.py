@@ -24,8 +24,6 @@ from ..protocol.messages import RANDOM_FUNCTIONS
 ROUNDING_MODULES = ("comfy.float", "comfy_kitchen")
 # These draw example inputs while they compile a kernel, and then restore the generator.
 COMPILER_MODULES = ("torch._", "triton")
-# So many generators may ask ComfyUI in one call. The SDE samplers whose names end in _gpu create one for each draw.
-MAX_GENERATORS = 32
 
 
 class Drawn(NamedTuple):
@@ -41,13 +39,6 @@ class UnknownDraw(RuntimeError):
         super().__init__("it draws random numbers on the GPU in a way that ComfyUI's GPU cannot repeat")
 
 
-class TooManyDraws(RuntimeError):
-    def __init__(self) -> None:
-        super().__init__(
-            "its sampler draws noise dozens of times per step, and that GPU's numbers differ from ComfyUI's"
-        )
-
-
 class _DefaultGenerator:
     """The global generator of a device."""
 
@@ -61,14 +52,15 @@ class _DefaultGenerator:
 class NoiseSupply:
     """Only the thread that executes nodes uses it."""
 
-    def __init__(self, ask: Ask) -> None:
+    def __init__(self, ask: Ask, allows_unknown_draws: bool = False) -> None:
+        """allows_unknown_draws is for a child that computes on its CPU. All CPUs divide a draw in the same way."""
         self._ask = ask
+        self._allows_unknown_draws = allows_unknown_draws
         self._device = comfy.model_management.get_torch_device()
         self._generator_class = torch.Generator
         self._default = _DefaultGenerator(self._device)
         # It has the state of each watched generator after its latest known draw.
         self._states: dict[Any, torch.Tensor] = {}
-        self._asking: set[Any] = set()  # The generators for which this call has asked ComfyUI.
         # Both GPUs have given the same numbers for these functions, counts and dtypes, so ComfyUI is not asked again.
         self._equal_draws: set[tuple[str, int, torch.dtype]] = set()
 
@@ -90,11 +82,6 @@ class NoiseSupply:
         finally:
             vars(torch).update(originals)
             self._states = {}
-            self._asking = set()
-
-    def begin_call(self) -> None:
-        """MAX_GENERATORS applies to each call of a node, because an upscaler samples once for each tile."""
-        self._asking = set()
 
     def _check_before(self, seed: Callable[[int], Any]) -> Callable[[int], Any]:
         """A new seed would hide an unknown draw."""
@@ -147,9 +134,6 @@ class NoiseSupply:
         signature = (function, result.numel(), result.dtype)
         if signature in self._equal_draws:
             return
-        self._asking.add(generator)
-        if len(self._asking) > MAX_GENERATORS:
-            raise TooManyDraws
         drawn = self._ask(*signature, before)
         own_values = result.as_strided((result.numel(),), (1,))
         values = drawn.values.to(result.device)
@@ -163,7 +147,7 @@ class NoiseSupply:
         state: torch.Tensor = generator.get_state()
         if generator in self._states and not torch.equal(state, self._states[generator]):
             seeded = self._generator_class(self._device).manual_seed(generator.initial_seed())
-            if not torch.equal(state, seeded.get_state()):
+            if not torch.equal(state, seeded.get_state()) and not self._allows_unknown_draws:
                 raise UnknownDraw
         return state
 

@@ -120,7 +120,8 @@ class Worker:
             guest_defaults.install(self._gate.read_defaults)
         identify_files = self._gate.identify_files if self._gate else files.identify
         call_keys = interception.install(identify_files)
-        direct = DirectCalls(NoiseSupply(self._questions.draw), take_denial) if self._is_direct else None
+        is_on_cpu = comfy.model_management.get_torch_device().type == "cpu"
+        direct = DirectCalls(NoiseSupply(self._questions.draw, is_on_cpu), take_denial) if self._is_direct else None
         self._own_classes = frozenset(nodes.NODE_CLASS_MAPPINGS) - known_classes
         defer = self._sender.defer if self._gate else None
         tracer = Tracer(identify_files, lambda: self._job["prompt"], call_keys)

@@ -14,7 +14,7 @@ import torch
 
 from comfyui.lookahead.child import launch
 from comfyui.lookahead.child.direct_calls import DirectCalls, TiledFallback, check_finite
-from comfyui.lookahead.child.noise import Drawn, NoiseSupply, TooManyDraws, UnknownDraw
+from comfyui.lookahead.child.noise import Drawn, NoiseSupply, UnknownDraw
 from comfyui.lookahead.driver.hardware import memory
 from comfyui.lookahead.driver.planning import files
 from comfyui.lookahead.driver.processes import noise
@@ -103,15 +103,22 @@ class Noise(unittest.TestCase):
             torch.empty(32).normal_()
             torch.manual_seed(1)
 
-    def test_a_brownian_tree_is_too_slow_only_on_an_unequal_gpu(self):
-        def draw_tree():
-            with self.supply.supplying():
-                for seed in range(100):
-                    torch.randn(32, generator=seeded(seed))
+    def test_a_child_on_a_cpu_may_draw_in_any_way(self):
+        """torchvision's GaussianBlur draws its sigma so, before FaceDetailer samples."""
+        torch.manual_seed(1)
+        expected = torch.empty(1).uniform_(), -torch.randn(32)
+        with NoiseSupply(self.ask, allows_unknown_draws=True).supplying():
+            torch.manual_seed(1)
+            drawn = torch.empty(1).uniform_(), torch.randn(32)
+        self.assertTrue(torch.cat(drawn).equal(torch.cat(expected)))
 
-        self.assertRaises(TooManyDraws, draw_tree)
-        self.sign = 1
-        draw_tree()
+    def test_each_generator_of_a_brownian_tree_gets_the_numbers_of_comfyuis_gpu(self):
+        def draw_tree():
+            return torch.stack([torch.randn(32, generator=seeded(seed)) for seed in range(100)])
+
+        with self.supply.supplying():
+            drawn = draw_tree()
+        self.assertTrue(drawn.equal(-draw_tree()))
 
     def test_the_rounding_of_weights_stays_on_its_gpu(self):
         module = {"__name__": "comfy.float", "torch": torch}

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import functools
 import types
 import warnings
 from collections.abc import Callable
@@ -52,6 +53,7 @@ properties = types.SimpleNamespace(
 )
 state = types.SimpleNamespace(free_bytes=MEMORY - (1 << 30))
 
+_generator = torch.Generator()  # The GPU's global one.
 _library = torch.library.Library("aten", "IMPL")  # Its kernels are registered for as long as it exists.
 
 
@@ -75,8 +77,6 @@ def _replace_module() -> None:
                 "empty_cache",
                 "ipc_collect",
                 "set_device",
-                "manual_seed",
-                "manual_seed_all",
                 "set_per_process_memory_fraction",
             )
         ),
@@ -95,8 +95,9 @@ def _replace_module() -> None:
     }
     for function, answer in answers.items():
         setattr(torch.cuda, function, lambda *_, answer=answer, **__: answer)
-    torch.cuda.get_rng_state = lambda *_: torch.get_rng_state()  # Its kernels draw from the CPU's generator.
-    torch.cuda.set_rng_state = lambda state, *_: torch.set_rng_state(state)
+    torch.cuda.get_rng_state = lambda *_: _generator.get_state()
+    torch.cuda.set_rng_state = lambda state, *_: _generator.set_state(state)
+    torch.cuda.manual_seed = torch.cuda.manual_seed_all = lambda seed: _generator.manual_seed(int(seed))
     torch.cuda.mem_get_info = lambda *_: (state.free_bytes, MEMORY)
     torch.cuda.Stream = torch.cuda.Event = _Stream
     torch.cuda.stream = lambda stream: contextlib.nullcontext()
@@ -146,7 +147,23 @@ def _replace_kernels(choose_kernel: Callable, on_allocation: Callable) -> None:
         if base in ASK_THE_DRIVER or is_leaf and not op.is_view and torch.Tag.inplace_view not in op.tags:
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore")
-                _library.impl(op, _make_kernel(op, base, choose_kernel(op, base), on_allocation), "CUDA")
+                compute = choose_kernel(op, base)
+                if torch.Tag.nondeterministic_seeded in op.tags and "attention" not in base:
+                    compute = functools.partial(_draw_from_own_generator, compute)
+                _library.impl(op, _make_kernel(op, base, compute, on_allocation), "CUDA")
+
+
+def _draw_from_own_generator(compute: Callable, /, *args: Any, **kwargs: Any) -> Any:
+    """Gives a CPU's kernel the GPU's global generator. On a real GPU, a draw leaves the CPU's generator alone."""
+    if kwargs.get("generator") is not None:
+        return compute(*args, **kwargs)
+    of_cpu = torch.get_rng_state()
+    torch.set_rng_state(_generator.get_state())
+    try:
+        return compute(*args, **kwargs)
+    finally:
+        _generator.set_state(torch.get_rng_state())
+        torch.set_rng_state(of_cpu)
 
 
 def _map(function: Any, value: Any) -> Any:
