@@ -389,6 +389,9 @@ class JobPlanner:
         obstacles = ((node, self.moves[node].obstacle) for node in nodes)
         return next((f"{graph.describe_node(self.prompt, node)} {clause}" for node, clause in obstacles if clause), "")
 
+    def needs_model(self, node: str) -> bool:
+        return bool(self.taken[node]) or self.is_loader(node) or self.sizes[node] > 0
+
     def find_direct_obstacle(self, child_prompt: Prompt, inputs: dict[str, str]) -> str:
         """Returns a clause on why a child cannot run a job with the user's loaders, or "".
 
@@ -401,7 +404,7 @@ class JobPlanner:
                 return f"{file} is only on {' and '.join(pcs)}"
             if node in self.moves and self.classes[node].obstacle:
                 return f"{graph.describe_node(self.prompt, node)} {self.classes[node].obstacle}"
-        return next((reason for node, reason in inputs.items() if self.taken[node] or self.sizes[node]), "")
+        return next((reason for node, reason in inputs.items() if self.needs_model(node)), "")
 
     def plan(self) -> Plan:
         enabled = set(self.order)

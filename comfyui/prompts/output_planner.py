@@ -166,8 +166,7 @@ class _OutputPlanner(JobPlanner):
         """Returns whether the job waits for a node that no child can run, such as the loader of an upload."""
         is_before_samplers = node in self.needed and node not in self.sampled
         is_for_sampling = any((node, socket) in self.sampling_links for socket in self.sockets[node])
-        has_model = self.taken[node] or self.sizes[node] or self.is_loader(node)
-        return is_before_samplers and is_for_sampling and not has_model and self.has_only_data(node)
+        return is_before_samplers and is_for_sampling and not self.needs_model(node) and self.has_only_data(node)
 
     def find_own_obstacle(self, node: str, is_local_loader: bool) -> str:
         kind = self.classes[node]

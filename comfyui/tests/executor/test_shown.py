@@ -30,7 +30,8 @@ class Previews(unittest.TestCase):
         return nodes.PreviewImage().run((LEVELS[None] + 0.5) / 255, **hidden)["ui"]
 
     def test_comfyui_writes_the_same_levels_with_its_own_prompt(self):
-        for hidden, expected in (({"prompt": {"of": "the job"}}, {"prompt": {"of": "the user"}, "workflow": 1}), ({}, {})):
+        metadata = {"prompt": {"of": "the user"}, "workflow": 1}
+        for hidden, expected in (({"prompt": {"of": "the job"}}, metadata), ({}, {})):
             packed = shown.pack({**self.show(**hidden), "text": ["done", 2]}, (), [])
             self.assertEqual(list(self.temp.iterdir()), [])
             ui = shown.unpack(packed, {"of": "the user"}, {"workflow": 1})

@@ -121,7 +121,7 @@ class Agent(Scene):
         self.reload_models_afterwards()
         prompts = [make_prompt(), make_prompt(sampler=make_sampler("MessagingSampler"))]
         self.assert_replayed(self.run_and_compare(prompts)[1])
-        self.assertIn("(MessagingSampler), which saves its result, or shows more than images and texts", self.read_log())
+        self.assertIn("(MessagingSampler), which saves its result, or shows more than images", self.read_log())
 
     def test_comfyuis_replaced_function_runs_around_the_jobs_sampling(self):
         assert_replacement_runs(self)

@@ -10,7 +10,7 @@ from scripted import NO_RAM, STEPS, SWITCH_ON, Script, make_gpu
 
 from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.gpus import Household
-from comfyui.lookahead.core.queued import RUN_ON_KEY
+from comfyui.lookahead.core.queued import RUN_ON_KEY, Held
 from comfyui.lookahead.core.retries.failures import Failure
 from comfyui.lookahead.core.workers import ownership, pool
 from comfyui.lookahead.core.workers.job import Purpose
@@ -331,13 +331,13 @@ class Refusals(SecondGPU):
             [start.lowers_integrity for start in self.list_actions(actions.StartChild)], [True, False, True]
         )
 
-    def test_a_failed_data_node_becomes_an_input_of_the_agents_jobs(self):
+    def test_a_failed_data_node_becomes_an_input_of_the_childs_jobs(self):
         words = {"words": node("OtherWildcards"), "text": node("CLIPTextEncode", clip=["clip", 0], text=["words", 0])}
         self.start([self.prompt(seed, **words) for seed in (1, 2, 3)])
         self.end_job(Failure("node", "OtherWildcards failed", ""), "words")
-        self.assertEqual(self.list_children(), ["second", ""])
-        reason = self.state.explain_agent(self.state.window[0].plan, self.state.household.others[0])
-        self.assertEqual(reason, "node words (OtherWildcards) fails in the child process")
+        outputs = {self.state.window[0].plan.digests["words"]: Held([["a circle"]], frozenset({0}))}
+        self.report(events.OutputsHeld(outputs))
+        self.assertEqual((self.list_children(), self.job.is_direct, self.job.cut.sent), (["second"], True, ["words"]))
 
     def test_try_again_returns_to_a_direct_child(self):
         self.run_alone()

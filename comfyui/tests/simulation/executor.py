@@ -111,8 +111,11 @@ class Executor:
         )
 
     def _await_job(self, question):
-        while (decision := self._ask(question)).choice is Choice.WAIT:
-            yield from self._poll(decision.job)
+        while (decision := self._ask(question)).choice in (Choice.WAIT, Choice.COMPUTE_INPUTS):
+            if decision.inputs:
+                self._offer(self._item, decision.inputs, is_of_running=False)
+            else:
+                yield from self._poll(decision.job)
         return decision.job
 
     def _run_turn(self):

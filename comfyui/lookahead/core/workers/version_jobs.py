@@ -11,8 +11,8 @@ from __future__ import annotations
 from ....prompts.plan import Plan
 from .. import events
 from ..placement import filters
-from ..retries.versions import Reference
 from ..queued import list_held
+from ..retries.versions import Reference
 from ..state import State
 from . import jobs
 from .job import Purpose
