@@ -350,10 +350,13 @@ class JobPlanner:
         costly = (node for node in in_job if not self.classes[node].is_builtin and self.is_likely_costly(node))
         return sorted((node, users[model]) for node in costly for model in self.taken[node] if model in users)
 
+    def list_showing(self, adoptable: Collection[str]) -> list[str]:
+        """Returns the packs' output nodes that ComfyUI must run too."""
+        return sorted(node for node in adoptable if self.classes[node].is_output and not self.classes[node].is_builtin)
+
     def explain_replayed(self, in_job: Collection[str], adoptable: Collection[str]) -> dict[str, str]:
         """Returns the costly nodes that ComfyUI must run too, each with a text that completes "because of"."""
-        of_packs = (node for node in sorted(adoptable) if not self.classes[node].is_builtin)
-        causes = {node: "shows or saves its result" for node in of_packs if self.classes[node].is_output}
+        causes = dict.fromkeys(self.list_showing(adoptable), "shows or saves its result")
         for node, user in self.list_sharing(in_job):
             if node in adoptable:
                 causes[node] = f"shares a model with {graph.describe_node(self.prompt, user)}"
@@ -386,10 +389,13 @@ class JobPlanner:
         obstacles = ((node, self.moves[node].obstacle) for node in nodes)
         return next((f"{graph.describe_node(self.prompt, node)} {clause}" for node, clause in obstacles if clause), "")
 
+    def needs_model(self, node: str) -> bool:
+        return bool(self.taken[node]) or self.is_loader(node) or self.sizes[node] > 0
+
     def find_direct_obstacle(self, child_prompt: Prompt, inputs: dict[str, str]) -> str:
         """Returns a clause on why a child cannot run a job with the user's loaders, or "".
 
-        Run on must repeat that job's image, and could not start it before ComfyUI has computed its inputs.
+        Run on must repeat that job's image. ComfyUI can compute an input before that job only if it needs no model.
         """
         if node := find_cluster_node({node: self.prompt[node] for node in child_prompt}):
             return f"{graph.describe_node(self.prompt, node)} uses the cluster"
@@ -398,7 +404,7 @@ class JobPlanner:
                 return f"{file} is only on {' and '.join(pcs)}"
             if node in self.moves and self.classes[node].obstacle:
                 return f"{graph.describe_node(self.prompt, node)} {self.classes[node].obstacle}"
-        return next(iter(inputs.values()), "")
+        return next((reason for node, reason in inputs.items() if self.needs_model(node)), "")
 
     def plan(self) -> Plan:
         enabled = set(self.order)
