@@ -131,7 +131,7 @@ FAULTS = {
         "executor/substituter.py",
         "self._generation += 1",
         "pass",
-        f"{LOST_JOBS}.test_a_model_that_was_built_after_a_fallback_is_not_taken_for_the_clusters",
+        "executor.test_kept_models.MissedJob.test_comfyuis_encoding_is_not_taken_for_the_next_jobs",
     ),
     "ignored-gap": Fault(
         "child/program.py",

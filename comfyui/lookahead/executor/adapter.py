@@ -200,7 +200,7 @@ class Adapter:
         with self._lock:
             return flight.is_cancelled or interruption.is_requested()
 
-    async def _run(self, flight: _Flight, run: Callable[[Sequence[str]], Awaitable[Any]], outputs: Sequence[str]) -> Any:
+    async def _run(self, flight: _Flight, run: Callable[..., Awaitable[Any]], outputs: Sequence[str]) -> Any:
         """Calls the executor once, with a new follower. Returns ComfyUI's PromptRun."""
         call = flight.call
         with self._lock:

@@ -103,7 +103,7 @@ class FirstRun:
 
 
 def list_builders(plan: Plan, prompt: graph.Prompt) -> set[str]:
-    """Returns the replaceable loaders, and the nodes that make a model from theirs. Each route needs its own outputs."""
+    """Returns the replaceable loaders, and the nodes that make a model from theirs. Their outputs differ by route."""
     holders = {node for node, _ in plan.objects}
     builders = set(plan.moves)
     for node in plan.digests if plan.moves else ():  # Each node follows its ancestors.

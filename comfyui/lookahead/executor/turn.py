@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""What ComfyUI's execution thread does for one run of a prompt: it replays the prompt's job, and prepares later jobs."""
+"""Follows one run of a prompt on ComfyUI's execution thread. It uses the prompt's job, and prepares later jobs."""
 
 from __future__ import annotations
 
@@ -401,7 +401,8 @@ class Turn(progress.ProgressHandler):
             raise
         except Exception as error:
             if can_return and not self._running.first_run.find_obstacle():
-                self._return_to_comfyui(node, restart.describe_cause(error, self.placement.gpu if self.placement else ""))
+                gpu = self.placement.gpu if self.placement else ""
+                self._return_to_comfyui(node, restart.describe_cause(error, gpu))
             elif not self._leave_full_gpu(node, error):
                 raise
         raise comfy.model_management.InterruptProcessingException  # The error's frames would keep the node's tensors.

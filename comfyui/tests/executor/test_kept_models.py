@@ -4,15 +4,18 @@
 """ComfyUI's cache keeps the models of the next prompts while it runs one with another model."""
 
 import types
+import unittest
 from unittest import mock
 
 import torch
-from prompts import node, sampler
+from prompts import node, plan_of, sampler, unchanged
 from scripted import SWITCH_ON, Script
 
 from comfyui.lookahead.calls.keys import Keys
 from comfyui.lookahead.calls.tracking import History, Tracker
+from comfyui.lookahead.core.actions import Placement
 from comfyui.lookahead.core.gpus import Household
+from comfyui.lookahead.core.queued import Queued
 from comfyui.lookahead.driver.hardware import memory
 from comfyui.lookahead.executor.running import RunningPrompt
 from comfyui.lookahead.executor.substituter import Substituter, _list_model_nodes
@@ -79,3 +82,18 @@ class AlternatingModels(Script):
     def test_nothing_stays_without_another_gpu(self):
         self.household = Household()
         self.assertEqual(self.list_kept("aba"), [""] * 3)
+
+
+class MissedJob(unittest.TestCase):
+    def test_comfyuis_encoding_is_not_taken_for_the_next_jobs(self):
+        prompt = unchanged()
+        item = Queued("", 0, prompt, plan_of(prompt), {})
+        nodes = frozenset(item.plan.child_prompt)
+        placement = Placement("attic", (), nodes, keeps_loaders=True, adoptable=frozenset({"text", "sampler"}))
+        substituter = Substituter()
+        texts = []
+        for has_missed in (False, True, False):
+            found = substituter.substitute(item, item.plan, placement)
+            texts.append(found.nodes["text"])
+            substituter.record(item.plan, found, has_missed, mock.Mock())
+        self.assertEqual([text == texts[0] for text in texts], [True, True, False])

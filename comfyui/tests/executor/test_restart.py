@@ -112,7 +112,7 @@ class TwoRuns(unittest.TestCase):
 
     def setUp(self):
         for name in ("execute_async", "add_message", "interrupt"):
-            self.enterContext(mock.patch.object(execution.PromptExecutor, name, getattr(execution.PromptExecutor, name)))
+            self.addCleanup(setattr, execution.PromptExecutor, name, getattr(execution.PromptExecutor, name))
         self.addCleanup(comfy.model_management.interrupt_current_processing, False)
         adapter.Adapter(self.follow).install(mock.Mock(), mock.Mock())
         self.executor = execution.PromptExecutor(mock.Mock(), execution.CacheType.NONE)

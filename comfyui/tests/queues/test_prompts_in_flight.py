@@ -6,7 +6,8 @@
 import itertools
 import unittest
 
-from rig import SECOND_GPU, Rig
+import script
+from rig import SECOND_GPU, SWITCH_ON, Rig
 from rig.workflows import STEPS, find_seed, make_prompt, make_sampler, node
 
 _gates = itertools.count(1)
@@ -66,6 +67,20 @@ class InFlight(unittest.TestCase):
                 self.comfyui.open_gate(gate)
             self.assertIn("execution_interrupted", self.comfyui.wait_for_result(ids[cancelled]).messages)
             self.assert_served(prompts[other], self.comfyui.wait_for_result(ids[other]))
+
+    def test_a_prompt_restarts_while_another_one_waits(self):
+        self.addCleanup(self.comfyui.request, "/distorch/retry", {})
+        self.addCleanup(self.rig.write_settings, SWITCH_ON)
+        self.rig.write_settings({**SWITCH_ON, "distorch.route": "automatic"})
+        chat = make_waiting_prompt(False)
+        gate = self.comfyui.close_gate("parent", chat["wait"]["inputs"]["gate"])
+        chat_id = self.comfyui.submit(chat)
+        self.comfyui.wait_at_gate(gate)
+        prompt = make_prompt()
+        self.comfyui.close_gate("parent", find_seed(prompt), 0, script.OUT_OF_MEMORY)
+        self.assert_served(prompt, self.comfyui.run(prompt))
+        self.comfyui.open_gate(gate)
+        self.assertTrue(self.comfyui.wait_for_result(chat_id).values.equal(self.rig.alone.run(chat).values))
 
     def test_a_prompt_that_waits_for_its_user_holds_up_no_queue(self):
         self.rig.warm_up(make_prompt())

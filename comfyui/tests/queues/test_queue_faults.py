@@ -253,7 +253,7 @@ class LostAgentJobs(LostJobs, Scene):
         self.assertEqual(result.select("load"), [], "ComfyUI's own model was cached")
         self.assert_local(self.comfyui.run(make_prompt()))
 
-    def test_a_model_that_was_built_after_a_fallback_is_not_taken_for_the_clusters(self):
+    def test_a_model_that_was_built_after_a_restart_is_not_taken_for_the_clusters(self):
         first = make_prompt()
         patch = node("FlakyPatch", model=["model", 0], seed=find_seed(first))
         patched = [make_replayed_prompt(patch=patch, sampler=make_sampler(model=["patch", 0])) for _ in range(2)]
