@@ -386,7 +386,7 @@ def main() -> None:
     checkout = Path(sys.argv[1]).resolve()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that ComfyUI is stopped
     packs = {
-        "instant_models.py": Path(__file__).with_name("packs") / "instant_models.py",
+        "instant_models.py": Path(__file__).with_name("instant_models.py"),
         "websocket_image_save.py": checkout / "custom_nodes" / "websocket_image_save.py",
     }
     with tempfile.TemporaryDirectory() as folder:
