@@ -24,6 +24,10 @@ from ..protocol.messages import RANDOM_FUNCTIONS
 ROUNDING_MODULES = ("comfy.float", "comfy_kitchen")
 # These draw example inputs while they compile a kernel, and then restore the generator.
 COMPILER_MODULES = ("torch._", "triton")
+# It draws about 50 times per step for the SDE samplers whose names end in _gpu. A video's draws take longer to fetch
+# than the step takes to compute.
+BROWNIAN_MODULE = "torchsde"
+MAX_BROWNIAN_BYTES = 4 << 20
 
 
 class Drawn(NamedTuple):
@@ -37,6 +41,11 @@ Ask = Callable[[str, int, torch.dtype, torch.Tensor], Drawn]  # It takes the fie
 class UnknownDraw(RuntimeError):
     def __init__(self) -> None:
         super().__init__("it draws random numbers on the GPU in a way that ComfyUI's GPU cannot repeat")
+
+
+class TooMuchNoise(RuntimeError):
+    def __init__(self) -> None:
+        super().__init__("its sampler draws large noise dozens of times per step, and that GPU's numbers differ")
 
 
 class _DefaultGenerator:
@@ -121,7 +130,9 @@ class NoiseSupply:
             before = self._read_known_state(generator)
             result = original(*args, **kwargs)
             if result.device.type == self._device.type and not _is_called_by(*ROUNDING_MODULES):
-                self._replace_values(function, result, generator, before)
+                is_equal = self._replace_values(function, result, generator, before)
+                if not is_equal and result.nbytes > MAX_BROWNIAN_BYTES and _is_called_by(BROWNIAN_MODULE):
+                    raise TooMuchNoise
             # On a CPU, the generator that torch.manual_seed returns is the default one.
             known = self._default if generator is torch.default_generator else generator
             if known in self._states:
@@ -130,10 +141,11 @@ class NoiseSupply:
 
         return draw
 
-    def _replace_values(self, function: str, result: torch.Tensor, generator: Any, before: torch.Tensor) -> None:
+    def _replace_values(self, function: str, result: torch.Tensor, generator: Any, before: torch.Tensor) -> bool:
+        """Returns whether both GPUs draw the same numbers."""
         signature = (function, result.numel(), result.dtype)
         if signature in self._equal_draws:
-            return
+            return True
         drawn = self._ask(*signature, before)
         own_values = result.as_strided((result.numel(),), (1,))
         values = drawn.values.to(result.device)
@@ -141,6 +153,7 @@ class NoiseSupply:
             self._equal_draws.add(signature)
         own_values.copy_(values)
         generator.set_state(drawn.state)
+        return signature in self._equal_draws
 
     def _read_known_state(self, generator: Any) -> torch.Tensor:
         """Returns a generator's state. Raises UnknownDraw if it has advanced since its latest known draw or seed."""

@@ -24,6 +24,10 @@ PREVIEW_CLASS = "PreviewImage"
 SCALAR_TYPES = (bool, int, float, str)
 FILE_FIELDS = {"filename", "subfolder", "type"}  # ComfyUI's page finds an image by them.
 MAX_IMAGES = 4096  # Of one node. Each becomes a file.
+MAX_IMAGE_VALUES = 1 << 28  # Writing an image takes several copies of it in float32.
+MAX_TOTAL_VALUES = 1 << 30
+MAX_TEXT_CHARACTERS = 1 << 20
+MAX_NUMBER = 1 << 64
 
 
 class Preview(TypedDict):
@@ -65,14 +69,16 @@ def unpack(shown: Shown, prompt: Mapping[str, Any], extra_pnginfo: Any) -> dict[
     has_valid_keys = all(type(key) is str and type(listed) is list for key, listed in shown.items())
     if not has_valid_keys or len(previews) > MAX_IMAGES or not all(map(_is_preview, previews)):
         raise ValueError("it shows something other than images, texts and numbers")
+    if not _is_within_limits(shown):
+        raise ValueError("it shows more than 1 GiB of images or 1 MiB of text, or a number that is not finite")
     files = _write_previews(previews, prompt, extra_pnginfo)
     return {key: [each if type(each) in SCALAR_TYPES else next(files) for each in shown[key]] for key in shown}
 
 
 def _find_preview(entry: Any) -> str:
     """Returns the real path of an entry that names a file in the temp folder, and otherwise ""."""
-    is_file = type(entry) is dict and entry.keys() == FILE_FIELDS and all(type(each) is str for each in entry.values())
-    if not is_file or entry["type"] != "temp":
+    is_file = isinstance(entry, dict) and entry.keys() == FILE_FIELDS  # Nodes with a schema use a subclass.
+    if not is_file or not all(isinstance(each, str) for each in entry.values()) or entry["type"] != "temp":
         return ""
     folder = os.path.join(os.path.realpath(folder_paths.get_temp_directory()), "")
     path: str = os.path.realpath(os.path.join(folder, entry["subfolder"], entry["filename"]))
@@ -100,6 +106,15 @@ def _is_preview(entry: Any) -> bool:
     pixels = entry["pixels"]
     has_bytes = isinstance(pixels, torch.Tensor) and pixels.dtype == torch.uint8 and pixels.numel() > 0
     return has_bytes and pixels.shape[2:] in ((3,), (4,))
+
+
+def _is_within_limits(shown: Shown) -> bool:
+    entries = [entry for listed in shown.values() for entry in listed]
+    sizes = [entry["pixels"].numel() for entry in entries if isinstance(entry, dict)]
+    characters = sum(len(entry) for entry in (*shown, *entries) if isinstance(entry, str))
+    has_valid_numbers = all(abs(entry) < MAX_NUMBER for entry in entries if isinstance(entry, int | float))
+    has_small_images = max(sizes, default=0) <= MAX_IMAGE_VALUES and sum(sizes) <= MAX_TOTAL_VALUES
+    return has_valid_numbers and has_small_images and characters <= MAX_TEXT_CHARACTERS
 
 
 def _write_previews(previews: list[Preview], prompt: Mapping[str, Any], extra_pnginfo: Any) -> Iterator[Any]:

@@ -14,7 +14,7 @@ import torch
 
 from comfyui.lookahead.child import launch
 from comfyui.lookahead.child.direct_calls import DirectCalls, TiledFallback, check_finite
-from comfyui.lookahead.child.noise import Drawn, NoiseSupply, UnknownDraw
+from comfyui.lookahead.child.noise import Drawn, NoiseSupply, TooMuchNoise, UnknownDraw
 from comfyui.lookahead.driver.hardware import memory
 from comfyui.lookahead.driver.planning import files
 from comfyui.lookahead.driver.processes import noise
@@ -119,6 +119,16 @@ class Noise(unittest.TestCase):
         with self.supply.supplying():
             drawn = draw_tree()
         self.assertTrue(drawn.equal(-draw_tree()))
+
+    def test_a_videos_brownian_noise_is_not_fetched_from_an_unequal_gpu(self):
+        def draw(module):
+            with self.supply.supplying():
+                exec("torch.randn(1 << 21)", {"__name__": module, "torch": torch})
+
+        self.assertRaises(TooMuchNoise, draw, "torchsde._brownian")
+        draw("comfy.k_diffusion.sampling")
+        self.sign = 1
+        draw("torchsde._brownian")
 
     def test_the_rounding_of_weights_stays_on_its_gpu(self):
         module = {"__name__": "comfy.float", "torch": torch}

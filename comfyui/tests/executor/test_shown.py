@@ -42,6 +42,10 @@ class Previews(unittest.TestCase):
                 self.assertEqual({key: json.loads(text) for key, text in image.info.items()}, expected)
             path.unlink()
 
+    def test_the_entry_of_a_node_with_a_schema_is_a_preview(self):
+        saved_result = type("SavedResult", (dict,), {})
+        self.assertTrue(shown.pack({"images": list(map(saved_result, self.show()["images"]))}, (), []))
+
     def test_a_node_with_another_file_or_entry_stays_in_comfyui(self):
         saved = self.temp.parent / "saved.png"
         Image.new("RGB", (1, 1)).save(saved)
@@ -69,6 +73,11 @@ class Previews(unittest.TestCase):
             [{**preview, "pixels": LEVELS.float()}],
             [{**preview, "pixels": LEVELS[None]}],
             [preview] * (shown.MAX_IMAGES + 1),
+            [{**preview, "pixels": LEVELS[:1, :1].expand(1 << 14, 1 << 14, -1)}],
+            [{**preview, "pixels": LEVELS[:1, :1].expand(1 << 10, 1 << 10, -1)}] * 1024,
+            ["x" * shown.MAX_TEXT_CHARACTERS],
+            [10**5000],
+            [float("nan")],
             "text",
         ):
             self.assertRaises(ValueError, shown.unpack, {"images": listed}, {}, None)

@@ -15,6 +15,7 @@ from comfyui.lookahead.core.retries.failures import Failure
 from comfyui.lookahead.core.workers import ownership, pool
 from comfyui.lookahead.core.workers.job import Purpose
 from comfyui.lookahead.core.workers.worker import Stage
+from comfyui.lookahead.driver.planning.plans import Entry
 
 NAME = "den/cuda:1"
 SECOND = make_gpu(NAME, uuid="second", direct_obstacle="", is_local=True, device="cuda:1", memory_bytes=8, free_bytes=8)
@@ -338,6 +339,16 @@ class Refusals(SecondGPU):
         outputs = {self.state.window[0].plan.digests["words"]: Held([["a circle"]], frozenset({0}))}
         self.report(events.OutputsHeld(outputs))
         self.assertEqual((self.list_children(), self.job.is_direct, self.job.cut.sent), (["second"], True, ["words"]))
+
+    def test_the_agent_computes_a_video_whose_data_comes_from_a_web_service(self):
+        def rejects(length):
+            latent = node("VAEEncode", width=832, height=480, length=length, extra=["service", 0])
+            nodes = {"service": node("Service"), "latent": latent, "sampler": sampler(latent_image=["latent", 0])}
+            plan = self.find_item(Entry(0, str(length), self.prompt(length, **nodes), {}, ["save"])).plan
+            return not self.state.is_direct(plan, NAME)
+
+        self.start([self.prompt(1)])
+        self.assertEqual([rejects(81), rejects(1)], [True, False])
 
     def test_try_again_returns_to_a_direct_child(self):
         self.run_alone()

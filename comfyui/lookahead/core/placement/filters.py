@@ -144,6 +144,8 @@ def _check_capability(state: State, plan: Plan | None, gpu: str) -> Clause | Non
     if not state.settings.allows_direct_jobs:
         return Reason.DIRECT_JOBS_OFF()
     if plan is not None:
+        if plan.is_video and not plan.agent_obstacle and not all(plan.classes[n].is_pure for n in plan.input_sockets):
+            return Reason.NEEDS_LOCAL_DATA()  # A worker would need that data early, but the agent does not.
         rejection = _check_guest(plan, listed) if listed.accepts_guests else _check_local_child(plan)
         if rejection:
             return rejection
