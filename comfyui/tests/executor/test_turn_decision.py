@@ -28,7 +28,7 @@ class Waiting(unittest.TestCase):
         self.addCleanup(comfy.model_management.interrupt_current_processing, False)
         dispatcher = types.SimpleNamespace(decide=cancel_while_waiting, post=lambda event: [])
         substituter = types.SimpleNamespace(served=types.SimpleNamespace(describe_repetition=lambda find: ""))
-        running = types.SimpleNamespace(item=types.SimpleNamespace(plan=Plan(), extra_data={}))
+        running = types.SimpleNamespace(item=types.SimpleNamespace(plan=Plan(), extra_data={}), restart=None)
         turn = Turn(dispatcher, substituter, None, None, running, types.SimpleNamespace(get_local=None))
         self.assertIsNone(turn._await_decision(TurnReached()))
         comfy.model_management.interrupt_current_processing(False)  # ComfyUI does this when it begins the prompt.

@@ -123,13 +123,14 @@ class Driver(unittest.TestCase):
         self.item.plan = Plan(loaders={"sampler": frozenset()}, moves={"model": None})
         running = RunningPrompt(self.item, mock.MagicMock())
         own = turn.Turn(self.dispatcher, None, None, None, running, {})
+        result = [["latent"]], {}, False, False
 
         async def sample(instance, inputs):
             own.update_handler("sampler", 1, 1)
-            return "latent"
+            return result
 
         with mock.patch.object(self.dispatcher, "post", side_effect=KeyError("a bug")):
-            self.assertEqual(asyncio.run(own.run_node("sampler", sample, None, {})), "latent")
+            self.assertEqual(asyncio.run(own.run_node("sampler", sample, None, {})), result)
 
     def test_comfyui_reports_a_success_although_the_turn_cannot_finish(self):
         followed = FollowedPrompt(mock.Mock(prompt={}), mock.Mock())

@@ -78,12 +78,13 @@ class WholeTimes(Images):
         self.post(events.TurnPlaced(is_delegated=is_served))
 
         async def load(*_):
-            pass
+            return [], {}, False, False
 
         async def sample(*_):
             for step in STEPS:
                 self.now += seconds / len(STEPS)
                 turn.update_handler("sampler", step, len(STEPS))
+            return [], {}, False, False
 
         if is_cold:
             asyncio.run(turn.run_node("model", load, None, {}))
