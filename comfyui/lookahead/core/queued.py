@@ -129,6 +129,8 @@ class Running:
     has_freed_memory: bool = False  # ComfyUI has evicted weights for the child that prepares a guest's job.
     has_had_job_before: bool = False  # A job for it had begun before its turn.
     has_exhausted_memory: bool = False  # Of ComfyUI's GPU.
+    has_restarted: bool = False  # This is its second run, after that lack of memory.
+    restart_obstacle: str = ""  # A clause on why no agent may take over from the worker of that run.
     wanted: dict[str, Origin] = dataclasses.field(default_factory=dict)  # See pins.list_wanted.
     origins: dict[str, Origin] = dataclasses.field(default_factory=dict)  # By the samplers that have ended.
     members: dict[str, set[str]] = dataclasses.field(default_factory=dict)  # By sampler: the GPUs that have answered.

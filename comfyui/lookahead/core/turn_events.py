@@ -11,7 +11,7 @@ from ..reasons import Reason
 from . import events
 from .actions import Choice, ComputeInputs, ExpectQueue
 from .placement import binding, choices, explanations, inputs, partners, route_events, situations, waiting
-from .placement.routes import Cause, name_place
+from .placement.routes import Cause, Engine, name_place
 from .queued import EVERY_GPU, INSTANT_SECONDS, Queued, Running
 from .records import Record
 from .retries import backoffs, stalls
@@ -75,12 +75,15 @@ def restart(state: State, running: Running, event: events.PromptRestarted) -> No
     if running.job is not None:
         jobs.drop(state, running.job, "its prompt has run out of memory")
     state.turn_changes += 1
+    is_on_worker = event.route.engine is Engine.COMFYUI
     state.running = Running(
         event.item,
         Pace(state.now),
         running.began,
         running.local_reason,
         event.route,
+        has_restarted=True,
+        restart_obstacle=route_events.explain_untried(state, event.item.plan) if is_on_worker else "",
         wanted=running.wanted,
         origins=running.origins,
         members={node: gpus for node, gpus in running.members.items() if node in running.origins},

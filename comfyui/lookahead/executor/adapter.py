@@ -42,7 +42,7 @@ OPENING_EVENTS = ("execution_start", "execution_cached")  # Clients get only tho
 
 @dataclasses.dataclass(eq=False)
 class Execution:
-    """One call of the executor. The adapter sets the last three fields before it leaves a follower's context."""
+    """One call of the executor. The adapter sets the last four fields before it leaves a follower's context."""
 
     executor: Any
     prompt: Prompt
@@ -52,6 +52,7 @@ class Execution:
     is_restarting: bool = False  # The first run has ended, and the second one follows at once.
     is_success: bool = False
     history: dict[str, Any] = dataclasses.field(default_factory=dict)  # The prompt's entry, which may be extended.
+    pending: dict[str, list[Any]] = dataclasses.field(default_factory=dict)  # By node: the tasks that the run has left.
 
 
 class Follower(Protocol):
@@ -218,6 +219,7 @@ class Adapter:
                 with logging_errors():
                     call.is_success = result.success
                     call.history = result.history_result
+                    call.pending = result.pending_async_nodes
             finally:
                 self._activate(flight)
         return result

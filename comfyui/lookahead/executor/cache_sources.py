@@ -103,6 +103,10 @@ class CacheSources:
             found[node] = known.union(own.find(node), own.find(keyed_as.get(node, node)), *inherited)
             self._sources[key] = found[node]
 
+    def discard(self, keys: Iterable[Any], source: Source) -> None:
+        for key in self._sources.keys() & keys:
+            self._sources[key] -= {source}
+
     def keep_only(self, keys: Iterable[Any]) -> None:
         self._sources = {key: self._sources[key] for key in keys if key in self._sources}
 

@@ -369,12 +369,16 @@ class Hooks:
 
     def _end_run(self, followed: FollowedPrompt, running: RunningPrompt, code: str) -> None:
         call = followed.call
+        first_run = running.first_run
+        cache = call.executor.caches.outputs
         if call.is_restarting:
             self._stopped = running, code
-            running.first_run.end(call.executor.caches.outputs)
+            first_run.end(cache, call.history.get("outputs", {}), call.pending)
         else:
             self._end(running, call.is_success)
-        followed.sources.add(running.first_run.reused, [OtherRoute()])
+        rekeyed = first_run.list_rekeyed(cache)
+        followed.sources.add(rekeyed, [OtherRoute()])
         self._record_sources(followed, running)
-        if running.first_run.reused:  # Later prompts would get the other route's rounding.
+        if rekeyed:  # Later prompts would get the other route's rounding.
+            self._sources.discard(first_run.keys.values(), OtherRoute())  # These keys are valid for the first route.
             self._evict(call.executor, [OtherRoute()])

@@ -9,13 +9,15 @@ and --force-output-rerun ignores it. So the second run gets their results here, 
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import re
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Container, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import comfy.model_management
+import execution
 import nodes
 
 from ... import late
@@ -24,6 +26,7 @@ from ...prompts import graph
 from ...prompts.plan import Plan
 from ..core.placement.routes import Route
 from ..core.queued import Inputs, Queued
+from ..driver.guard import logging_errors
 from ..reasons import Reason
 from .local import Call, Unavailable
 
@@ -44,22 +47,41 @@ class FirstRun:
     def __init__(self, item: Queued) -> None:
         self.builders = list_builders(item.plan, item.prompt)
         self.reused: set[str] = set()  # The nodes whose first results the second run has taken.
+        self.keys: dict[str, Any] = {}  # Of ComfyUI's cache in the first run, by node. The method end sets them.
         self._item = item
         self._called: set[str] = set()  # The nodes whose functions have returned, including those of expansions.
         self._results: dict[str, Any] = {}  # Of get_output_data, by node.
 
     async def record(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
         """Runs a node. It leaves tensors to ComfyUI's cache, which must be able to evict them.
-
-        It keeps the tasks of an asynchronous node, so that the second run awaits the same request to a web service.
-        """
+"""
         result = await call(instance, inputs)
         self._called.add(node)
-        if any(result[2:]):
-            self._results[node] = result
-        elif all(isinstance(value, SCALARS) for socket in result[0] for value in socket):
-            self._results[node] = result[0], {}, False, False
+        returned, _, expands, is_pending = result
+        if is_pending:
+            self._keep_when_done(node, instance, returned)
+        else:
+            self._keep(node, returned, expands)
         return result
+
+    def _keep(self, node: str, outputs: Any, expands: bool) -> None:
+        if expands or all(isinstance(value, SCALARS) for socket in outputs for value in socket):
+            self._results[node] = outputs, {}, expands, False
+
+    def _keep_when_done(self, node: str, instance: Any, returned: list[Any]) -> None:
+        """Only the unfinished tasks of an asynchronous node refer to its results."""
+        tasks = [each for each in returned if isinstance(each, asyncio.Task)]
+
+        @logging_errors()
+        def keep(_: object) -> None:
+            if self.keys or not all(task.done() and not task.cancelled() and not task.exception() for task in tasks):
+                return  # The first run has ended, or the node has no result.
+            values = [each.result() if isinstance(each, asyncio.Task) else each for each in returned]
+            outputs, _, expands = execution.get_output_from_returns(values, instance)
+            self._keep(node, outputs, expands)
+
+        for task in tasks:
+            task.add_done_callback(keep)
 
     def find_obstacle(self) -> str:
         """Returns a clause if a second run would omit an output node that a cached node has expanded into, or ""."""
@@ -68,13 +90,26 @@ class FirstRun:
                 return f"{self._name(node)} has added an output node that has not run yet"
         return ""
 
-    def end(self, cache: Any) -> None:
-        """Takes the finished nodes' results from ComfyUI's cache, which must still have the first run's keys."""
-        for node in self._item.plan.digests:
-            if node in self.builders or self._is_repeatable(node) and node not in self._item.plan.sampled:
+    def end(self, cache: Any, shown: Container[str], pending: Mapping[str, list[Any]]) -> None:
+        """Takes the finished nodes' results from ComfyUI's cache, which must still have the first run's keys.
+
+        shown has the nodes in the first run's history. pending has the tasks whose results ComfyUI has not taken, by
+        node, so that the second run awaits the same request to a web service.
+        """
+        plan = self._item.plan
+        self.keys = {node: cache.cache_key_set.get_data_key(node) for node in self._item.prompt}
+        self._results.update({node: (tasks, {}, False, True) for node, tasks in pending.items()})
+        for node in plan.digests:
+            # An earlier prompt may have cached an output node that this one has yet to run or to show.
+            is_due = plan.classes[node].is_output and node not in self._called and node not in shown
+            if node in self.builders or self._is_repeatable(node) and node not in plan.sampled:
                 self._results.pop(node, None)
-            elif (entry := cache.get_local(node)) is not None:
+            elif not is_due and node not in pending and (entry := cache.get_local(node)) is not None:
                 self._results[node] = list(entry.outputs), {}, False, False
+
+    def list_rekeyed(self, cache: Any) -> list[str]:
+        """Returns the reused nodes whose results the second run has stored under other keys."""
+        return [node for node in self.reused if cache.cache_key_set.get_data_key(node) != self.keys.get(node)]
 
     async def reuse(self, node: str, cause: str, call: Call, instance: Any, inputs: Inputs) -> Any:
         """Returns a node's first result, or runs it. Raises Unavailable if it has finished and must not run again."""

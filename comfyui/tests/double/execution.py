@@ -97,20 +97,20 @@ async def get_output_data(
     results = await _async_map_node_over_list(prompt_id, unique_id, obj, input_data_all, obj.FUNCTION)
     if any(map(inspect.iscoroutine, results)):
         return list(map(asyncio.create_task, results)), {}, False, True
-    return (*_merge_results(obj, results), False, False)
+    return (*get_output_from_returns(results, obj), False)
 
 
-def _merge_results(obj, results):
+def get_output_from_returns(return_values, obj):
     ui = {}
     sockets = collections.defaultdict(list)
-    for returned in results:
+    for returned in return_values:
         parts = returned if isinstance(returned, dict) else {"result": returned}
         for name, items in parts.get("ui", {}).items():
             ui.setdefault(name, []).extend(items)
         for socket, value in enumerate(parts.get("result", ())):
             is_list = hasattr(obj, "OUTPUT_IS_LIST") and obj.OUTPUT_IS_LIST[socket]
             sockets[socket] += value if is_list else [value]
-    return list(sockets.values()), ui
+    return list(sockets.values()), ui, False
 
 
 async def validate_prompt(prompt_id, prompt, partial_execution_list):
@@ -129,6 +129,7 @@ class PromptRun:
         self.client_id = client_id
         self.is_blocked = False
         self.interrupted = False
+        self.pending_async_nodes = {}  # It stays empty, because a prompt here runs one node at a time.
         self.status_messages = []
         self.success = True
         self.history_result = {}
@@ -171,7 +172,7 @@ class _Walk:
             self.executor.release_turn(self.run)
             await asyncio.wait(outputs)
             await self.executor.acquire_turn(self.run)
-            outputs, ui = _merge_results(instance, [task.result() for task in outputs])
+            outputs, ui, _ = get_output_from_returns([task.result() for task in outputs], instance)
         entry = CacheEntry(ui, outputs)
         self.caches.outputs.set_local(node_id, entry)
         self.executed.append(node_id)

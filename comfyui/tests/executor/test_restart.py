@@ -5,8 +5,10 @@
 
 import asyncio
 import contextlib
+import gc
 import types
 import unittest
+import weakref
 from unittest import mock
 
 import comfy.model_management
@@ -17,8 +19,10 @@ from prompts import CLASSES, node, plan_of, unchanged
 
 from comfyui.errors import ClusterError
 from comfyui.lookahead.core.queued import Queued
-from comfyui.lookahead.executor import adapter, restart
+from comfyui.lookahead.executor import adapter, hooks, restart
+from comfyui.lookahead.executor.followed_prompt import FollowedPrompt
 from comfyui.lookahead.executor.local import Unavailable
+from comfyui.lookahead.executor.running import RunningPrompt
 from comfyui.prompts.plan import NodeClass
 
 IMAGE = [[torch.ones(1)]], {}, False, False
@@ -33,9 +37,14 @@ class FinishedNodes(unittest.IsolatedAsyncioTestCase):
     async def finish(self, name, result=IMAGE):
         await self.first_run.record(name, mock.AsyncMock(return_value=result), None, {})
 
-    def end(self, *cached):
+    def end(self, *cached, shown=(), pending=()):
         entries = dict.fromkeys(cached, execution.CacheEntry(None, IMAGE[0]))
-        self.first_run.end(types.SimpleNamespace(get_local=entries.get))
+        self.first_run.end(mock.Mock(get_local=entries.get), shown, dict(pending))
+
+    async def finish_later(self, name, value):
+        task = asyncio.create_task(asyncio.sleep(0, (value,)))
+        await self.finish(name, ([task], {}, False, True))
+        await asyncio.wait([task])
 
     async def ask(self, name):
         return await self.first_run.reuse(name, "attic is lost", self.again, None, {})
@@ -66,11 +75,32 @@ class FinishedNodes(unittest.IsolatedAsyncioTestCase):
             service=node("Service", image=["decode", 0]),
             save=node("Save", images=["service", 0]),
         )
-        results = {"words": ([["a red circle"]], {}, False, False), "service": (["its task"], {}, False, True)}
+        task = asyncio.create_task(asyncio.sleep(0, ("its answer",)))
+        results = {"words": ([["a red circle"]], {}, False, False), "service": ([task], {}, False, True)}
         for name, result in results.items():
             await self.finish(name, result)
-        self.end()
+        self.end(pending={"service": [task]})
+        await asyncio.wait([task])
         self.assertEqual({name: await self.ask(name) for name in results}, results)
+
+    async def test_a_finished_request_keeps_its_text_and_leaves_its_tensor_to_the_cache(self):
+        self.begin()
+        image = torch.ones(1)
+        reference = weakref.ref(image)
+        await self.finish_later("service", image)
+        await self.finish_later("words", "a red circle")
+        del image
+        await asyncio.sleep(0)  # The loop's current callback still has the task.
+        gc.collect()
+        self.assertIsNone(reference())
+        self.end()
+        self.assertEqual(await self.ask("words"), ([["a red circle"]], {}, False, False))
+
+    async def test_an_earlier_prompts_output_node_runs_unless_the_first_run_has_shown_it(self):
+        for shown, result in (((), "it ran again"), (["save"], IMAGE)):
+            self.begin()
+            self.end("save", shown=shown)
+            self.assertEqual(await self.ask("save"), result)
 
     async def test_a_packs_patch_runs_again_with_a_warning_unless_it_is_an_output_node(self):
         self.enterContext(mock.patch.dict(CLASSES, SavingPatch=NodeClass(("MODEL",), is_output=True)))
@@ -105,6 +135,34 @@ class FinishedNodes(unittest.IsolatedAsyncioTestCase):
         )
         for error, cause in causes:
             self.assertTrue(restart.describe_cause(error, "attic").startswith(cause), cause)
+
+
+class Eviction(unittest.IsolatedAsyncioTestCase):
+    async def list_cached(self, rekeyed):
+        """Reuses the sampler and an API node after it. Returns the nodes that stay cached after the prompt."""
+        prompt = unchanged(service=node("Service", image=["decode", 0]), save=node("Save", images=["service", 0]))
+        keys = {name: name for name in prompt}
+        cache = mock.Mock(subcaches={}, get_local=lambda _: execution.CacheEntry(None, IMAGE[0]))
+        cache.cache_key_set.get_data_key = keys.get
+        executor = mock.Mock(runs=[], caches=mock.Mock(outputs=cache, objects=mock.Mock(cache={}, subcaches={})))
+        call = adapter.Execution(executor, prompt, "id", {}, ["save"], is_restarting=True)
+        followed = FollowedPrompt(call, mock.Mock())
+        followed.has_keys = True
+        running = RunningPrompt(Queued("", 0, prompt, plan_of(prompt), {}), mock.Mock())
+        own = hooks.Hooks(mock.Mock(), mock.Mock(), mock.Mock(), mock.Mock())
+        own._end = mock.Mock()
+        own._end_run(followed, running, "")
+        call.is_restarting = False
+        keys.update({name: f"other {name}" for name in rekeyed})
+        cache.cache = {key: name for name, key in keys.items()}
+        for name in ("sampler", "service"):
+            await running.first_run.reuse(name, "", mock.AsyncMock(), None, {})
+        own._end_run(followed, running, "")
+        return set(cache.cache.values()) & {"sampler", "decode", "service"}
+
+    async def test_only_results_under_another_key_leave_the_cache(self):
+        self.assertEqual(await self.list_cached([]), {"sampler", "decode", "service"})
+        self.assertEqual(await self.list_cached(["sampler", "decode"]), {"service"})
 
 
 class TwoRuns(unittest.TestCase):

@@ -11,7 +11,7 @@ import tempfile
 import unittest
 from unittest import mock
 
-from prompts import node, sampler
+from prompts import CLASSES, node, sampler
 from scripted import KERNEL_ERROR, STEPS, Script, make_gpu
 
 from comfyui.lookahead.core import actions, events
@@ -23,7 +23,7 @@ from comfyui.lookahead.core.placement.routes import Cause, Engine
 from comfyui.lookahead.core.queued import Held
 from comfyui.lookahead.core.retries import backoffs
 from comfyui.lookahead.core.retries.failures import Failure
-from comfyui.lookahead.core.timing import forecast
+from comfyui.lookahead.core.timing import forecast, route_times
 from comfyui.lookahead.core.timing.estimates import TOGETHER, Estimate, Estimates
 from comfyui.lookahead.core.timing.forecast import HERE
 from comfyui.lookahead.core.timing.times import Key, StoredTimes
@@ -32,6 +32,7 @@ from comfyui.lookahead.driver import stored_origins
 from comfyui.lookahead.driver.planning import input_files
 from comfyui.lookahead.driver.planning.plans import Entry
 from comfyui.lookahead.view import route_view
+from comfyui.prompts.plan import NodeClass
 
 ATTIC = "attic"
 NOBODY = Household(nodes=("attic", "den"))
@@ -536,6 +537,14 @@ class Memory(Routes):
         self.assertIn("run out of memory", self.read_tab()["records"][-1]["reason"])
         self.assertEqual([*self.run_images(2), self.run_image(**OTHER_MODEL)], [ATTIC, ATTIC, HERE])
 
+    def test_a_second_run_does_not_time_all_gpus_together(self):
+        self.estimates = estimate(8, Estimate(0, obstacle="it needs 9 GiB"), 20)
+        self.reach_turn()
+        self.assertEqual(self.exhaust().route.place, TOGETHER)
+        with mock.patch.object(route_times, "record_total") as record_total:
+            self.finish()
+        record_total.assert_not_called()
+
     def test_one_failure_is_tried_again_later_and_two_are_final(self):
         self.expect_times(8, 20)
         for _ in range(2):
@@ -598,6 +607,34 @@ class Memory(Routes):
         self.assertEqual(self.preview()["headline"], "Waits for attic")
         route = self.reach_turn()
         self.assertEqual((route.is_required, self.household.list_excludes(route.gpu)), (True, ("den",)))
+
+
+class RestartBesideGuest(Routes):
+    GPU_FIELDS = {"accepts_guests": True, "allows_all_nodes": True}
+    PATCHED = {"patch": node("AllowedPatch", model=["model", 0]), "sampler": sampler(model=["patch", 0])}
+
+    def restart_prompt(self, **changes):
+        self.assertEqual(self.reach_turn(**changes).place, HERE)
+        reply = self.await_route(lambda waited: events.MemoryExhausted("", waited))
+        self.post(events.PromptRestarted(self.state.running.item, reply.route))
+        return reply.route
+
+    def test_the_agent_goes_first_because_a_job_may_leave_a_node_to_the_full_gpu(self):
+        self.assertIs(self.restart_prompt().engine, Engine.AGENT)
+        self.await_turn()
+        self.assertEqual((self.state.running.job, self.finish()), (None, ATTIC))
+        self.assertIs(self.reach_turn().engine, Engine.COMFYUI, "later prompts can still restart")
+
+    def test_no_agent_repeats_a_packs_patch_after_the_guests_job_has_failed(self):
+        self.enterContext(mock.patch.dict(CLASSES, AllowedPatch=NodeClass(("MODEL",), is_for_consenting_guests=True)))
+        self.assertIs(self.restart_prompt(**self.PATCHED).engine, Engine.COMFYUI)
+        while self.ask(events.TurnReached(), actions.Decision).choice is actions.Choice.WAIT:
+            self.wait(0.25)
+            self.make_ready()
+            if self.job is not None:
+                self.end_job(KERNEL_ERROR)
+        self.assertTrue(self.list_sent(Purpose.ROUTED))
+        self.assertIsNone(self.ask(events.PlacementAsked(), actions.Placed).placement)
 
 
 class InterruptedGuest(Routes):

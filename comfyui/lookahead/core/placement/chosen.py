@@ -101,7 +101,7 @@ def explain_lost_child(state: State, running: Running, gpu: str) -> str:
 def returns_to_comfyui(running: Running) -> bool:
     """Returns whether ComfyUI, instead of the agent, computes a routed prompt that gets no job."""
     is_optional = running.route.cause is not Cause.CHOICE and stalls.can_fall_back(running)
-    return is_optional or bool(running.item.plan.agent_obstacle)
+    return is_optional or bool(running.item.plan.agent_obstacle or running.restart_obstacle)
 
 
 def _leave_to_agent(state: State, running: Running, purpose: Purpose, obstacle: str) -> None:

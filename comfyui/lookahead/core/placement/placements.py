@@ -33,6 +33,9 @@ def decide(state: State, running: Running, event: events.PlacementAsked) -> None
     if placement is not None and plan.agent_obstacle and not placement.is_direct:
         _report_staying(state, running, state.explain_direct_backoff(plan, placement.gpu) or plan.agent_obstacle)
         placement = None
+    if placement is not None and running.restart_obstacle and not placement.keeps_loaders:
+        route_events.give_up(state, running, running.restart_obstacle)
+        placement = None
     by_sampler = partners.list_partners(state, running) if can_move and placement is None else {}
     kept_files = _choose_kept_files(state, plan, event)
     state.outbox.add(Placed(placement, running.route, kept_files, tuple(by_sampler.items())))
@@ -56,7 +59,7 @@ def _reject_job(state: State, running: Running, obstacle: str) -> None:
     route = running.route
     if not route.gpu:
         _report_staying(state, running, obstacle)
-    elif route.engine is Engine.COMFYUI and route.is_needed:
+    elif route.engine is Engine.COMFYUI and route.is_needed and not running.restart_obstacle:
         running.chosen_obstacle = obstacle  # The GPU changes its owner when the prompt is placed.
         state.notes.report(Reason.AGENT_COMPUTES(cause=obstacle))
     elif route.engine is Engine.COMFYUI:

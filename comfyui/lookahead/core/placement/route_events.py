@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 import math
 
-from ....prompts.plan import Mode
+from ....prompts.plan import Mode, Plan
 from ...reasons import Reason
 from .. import events, options
 from ..actions import Choice, Decision, Refusal, RouteChosen, SaveOrigins
@@ -98,12 +98,11 @@ def choose_after_exhaustion(state: State, running: Running, event: events.Memory
         return
     situation = situations.describe(state, item, state.queue_length, is_at_turn=True)
     route = routes.choose_route(dataclasses.replace(situation, pin=None, is_required=bool(situation.awaited)))
-    if route.place == TOGETHER:  # With Engine.VIDEO, a failed encoder or decoder would stay in ComfyUI.
+    agent_obstacle = event.agent_obstacle or explain_untried(state, plan)
+    # A worker's job may leave a node to ComfyUI's full GPU. Engine.VIDEO would leave it the encoders and decoders.
+    if route.place == TOGETHER or not agent_obstacle:
         route = dataclasses.replace(route, engine=Engine.AGENT)
-    obstacle = event.obstacle
-    if not obstacle and route.engine is Engine.AGENT:
-        untried = state.switch.find_untried_node(plan)
-        obstacle = event.agent_obstacle or untried and Reason.WOULD_RUN_TWICE(node=untried)
+    obstacle = event.obstacle or (agent_obstacle if route.engine is Engine.AGENT else "")
     if route.place == HERE:
         advice = route_times.find_estimates(state, subject).advice
         state.outbox.add(Refusal(Reason.NO_OTHER_ROUTE(advice=advice).strip()))
@@ -111,6 +110,12 @@ def choose_after_exhaustion(state: State, running: Running, event: events.Memory
         state.outbox.add(Refusal(Reason.CANNOT_CONTINUE(cause=obstacle, place=routes.name_place(route.place))))
     else:
         state.outbox.add(RouteChosen(dataclasses.replace(route, is_required=True)))
+
+
+def explain_untried(state: State, plan: Plan) -> str:
+    """Returns a clause if a restart with an agent's models would repeat a node that may have side effects, or ""."""
+    node = state.switch.find_untried_node(plan)
+    return node and Reason.WOULD_RUN_TWICE(node=node)
 
 
 def _find_wait_seconds(state: State, item: Queued, situation: Situation, route: Route, request_age: float) -> float:

@@ -16,7 +16,7 @@ from ..timing.pace import Change, Loaded
 from ..workers import jobs
 from ..workers.job import Job, Phase, Purpose
 from . import outlook, route_events, routed_jobs, schedule
-from .routes import Cause
+from .routes import Cause, Engine
 
 
 def start_missing_job(state: State, running: Running) -> None:
@@ -41,6 +41,8 @@ def start_missing_job(state: State, running: Running) -> None:
 
 def decide_turn(state: State, running: Running) -> Decision:
     """A job on another GPU than the route's is used too, unless it is late. Fixed routes have no such jobs."""
+    if running.has_restarted and running.route.engine is Engine.AGENT:  # A job could miss, and ComfyUI's GPU is full.
+        return Decision(Choice.COMPUTE, running.route.reason)
     gpu = running.route.gpu
     job = state.jobs.get(running.item.plan.key)
     if not gpu or job is not None and job.gpu != gpu:

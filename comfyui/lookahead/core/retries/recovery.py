@@ -81,7 +81,8 @@ def _choose_reply(state: State, event: events.Event) -> Reply | None:
         return RouteChosen(Route(HERE, REASON, is_required=bool(event.item.plan.remote_files)))
     if isinstance(event, events.PlacementAsked) and (running := state.running) is not None:
         route = running.route
-        needed = placements.place_on_agent(running.item.plan, route.gpu, state.household) if route.is_required else None
+        needs_agent = route.is_required and not running.restart_obstacle
+        needed = placements.place_on_agent(running.item.plan, route.gpu, state.household) if needs_agent else None
         return Placed(needed, route)
     if isinstance(event, events.MemoryExhausted):
         return Refusal("")

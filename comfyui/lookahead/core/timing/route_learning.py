@@ -83,9 +83,10 @@ def learn(state: State, running: Running, event: events.PromptEnded) -> None:
         return
     # A queue's prompts compete with the jobs for the CPU, and a job's prompt may have begun early.
     is_typical = running.is_single and running.is_warm and not event.is_cold and not running.has_had_job_before
-    if is_typical and route.engine is not Engine.MIXED:
+    is_comparable = route.engine is not Engine.MIXED and not running.has_restarted  # A second run skips samplers.
+    if is_typical and is_comparable:
         route_times.record_total(state, plan, route.place, state.now - running.began)
-    elif route.place == TOGETHER and route.engine is not Engine.MIXED and running.pace.is_timed:
+    elif route.place == TOGETHER and is_comparable and running.pace.is_timed:
         # No job measures this place, and a user who alternates between models has only prompts that load them.
         step_seconds = sum(timed.step_seconds * timed.steps for timed in running.pace.time_samplers().values())
         route_times.record_total(state, plan, TOGETHER, step_seconds + state.now - running.pace.last_step)
