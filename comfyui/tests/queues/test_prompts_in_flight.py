@@ -76,7 +76,8 @@ class InFlight(unittest.TestCase):
         gate = self.comfyui.close_gate("parent", chat["wait"]["inputs"]["gate"])
         chat_id = self.comfyui.submit(chat)
         self.comfyui.wait_at_gate(gate)
-        prompt = make_prompt()
+        patch = node("PassModel", model=["model", 0])  # An unknown node keeps the prompt from the agent.
+        prompt = make_prompt(patch=patch, sampler=make_sampler(model=["patch", 0]))
         self.comfyui.close_gate("parent", find_seed(prompt), 0, script.OUT_OF_MEMORY)
         self.assert_served(prompt, self.comfyui.run(prompt))
         self.comfyui.open_gate(gate)
