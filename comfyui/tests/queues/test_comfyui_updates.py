@@ -81,7 +81,7 @@ class PlantedBreaks(unittest.TestCase):
         self.assert_reported("does not see the prompts", renamed, ("main.py", ".execute_async(", ".start("))
 
     def test_comfyui_runs_its_nodes_with_another_function(self):
-        renamed = ("execution.py", "def _merge_results", "run_node = get_output_data\n\n\ndef _merge_results")
+        renamed = ("execution.py", "def get_output_from_", "run_node = get_output_data\n\n\ndef get_output_from_")
         in_parent = 'await (run_node if script.name_process() == "parent" else get_output_data)'
         called = ("execution.py", "await get_output_data", in_parent)
         self.assert_reported("does not see the nodes", renamed, called)
