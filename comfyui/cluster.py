@@ -109,7 +109,6 @@ class Cluster:
     def __init__(self):
         self._lock = threading.Lock()
         self._client = None
-        self.fixed_client = None  # replaces the connection line in a child that samples ahead
         self._listing = None
         self._refresh = None
         self._informed = {}
@@ -120,8 +119,6 @@ class Cluster:
         self.own_gpu_names: frozenset[str] = frozenset()  # The spellings of ComfyUI's own GPU, likewise.
 
     def client(self) -> Client:
-        if self.fixed_client is not None:
-            return self.fixed_client
         found = connection.find()
         with self._lock:
             if self._client is None or self._client.connection != found:
@@ -364,7 +361,6 @@ class Target:
         self.demand_query = ""  # describes the work of a run that is about to begin: see replicas.Routing.query
         self.lora_digests: list[str] | None = None  # of the next hand-written forward
         self.waiting = ""  # why the deployment is not ready, while ready() waits for it
-        self.is_blocked = False  # ready() waits for another run to end
 
     @property
     def owned(self) -> bool:
@@ -400,7 +396,7 @@ class Target:
                     with placing(wanted or self.wanted) as spec:
                         self._await(need, needs, call, run, spec)
                 finally:
-                    self.waiting, self.is_blocked, self._failed_since = "", False, None
+                    self.waiting, self._failed_since = "", None
                 self._run, self._needs = run, [*needs, need]
             return self.part
 
@@ -419,10 +415,8 @@ class Target:
             except ClusterError as e:
                 if e.code != "busy":
                     raise
-                self.is_blocked = True
                 self._report("Waiting for another prompt that uses this model to finish", str(e), _describe_time_left(e.details))
             else:
-                self.is_blocked = False
                 if self._is_ready(call, status):
                     return
             if call.cancelled.wait(BUSY_SECONDS):

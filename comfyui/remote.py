@@ -26,14 +26,13 @@ from comfy.patcher_extension import WrapperExecutor
 
 from . import cluster as clusters
 from .endpoint import state as endpoint_state
-from .forwards import state as forwards_state
 from . import inside, late, lora, refuse, wire
 from .endpoint import precision
 from .forwards import outcome, replicas
 from .handwritten import inputs
 from .host import easycache, interrupt, speed
 from .endpoint import outage, uploads
-from .forwards import forward_cache, model_calls
+from .forwards import model_calls
 from .handwritten.call import HandWrittenCall
 from .host import entries, provenance
 from .client import PATIENCE_SECONDS, Call, digest
@@ -78,15 +77,6 @@ class Run:
         self.outcome = outcome.Outcome()
         self.routing = replicas.Routing()
         self._rows: dict[int, int] = {}  # the batch row of each branch
-
-    @property
-    def node(self) -> str:
-        """The PC whose replica computes the run, or "" for the one that finishes each forward first."""
-        return self.routing.node
-
-    @node.setter
-    def node(self, name: str):
-        self.routing.node = name
 
     def expect(self, ready: int, expected: int, any_class: bool = False):
         """Announces independent forwards. Each forward of the run then reports them: see replicas.demand."""
@@ -444,35 +434,17 @@ class Row:
 
 
 class Request:
-    """One forward on its way, with its retries. Subclasses define _describe, _prepare, _ask and _read."""
+    """One forward on its way, with its retries. Subclasses define _prepare, _ask and _read."""
 
     def __init__(self, target, client, run: Run, place: tuple[int, int]):
         self.target, self.client, self.of = target, client, run
         self.step, self.branch = place
         self.call = Call()
         self.end = None  # when its answer is overdue, once it was sent
-        self.own_headers: dict[str, str] = {}  # not for a repetition on another replica
-
-    @property
-    def wanted(self) -> dict:
-        """The settings of the deployment that computes it."""
-        return self.of.wanted or self.target.wanted
-
-    def identify(self) -> str:
-        """Returns the digest of everything that the answer depends on, or "" if that includes state on the agents."""
-        target, (fields, tensors) = self.target, self._describe()
-        pair = target.pair and [target.pair["with"]["id"], target.pair["second"]]
-        return forward_cache.digest([target.model["id"] if target.owned else target.name, pair, self.wanted, *fields], tensors)
-
-    def take_answer(self, tensors: dict, metadata: dict, seconds: float) -> list[torch.Tensor]:
-        """Returns the outputs in an answer, and adds it to the run."""
-        parts = self._read(tensors)
-        self.of.take(metadata, seconds)
-        return parts
 
     def run(self) -> list[torch.Tensor]:
         try:
-            return forwards_state.forward_cache.run(self, lambda: endpoint_state.waiter.retry(self._attempt, lambda: self.client, self.call, self._needs_pc))
+            return endpoint_state.waiter.retry(self._attempt, lambda: self.client, self.call, self._needs_pc)
         except Cancelled:
             raise
         except ClusterError as e:
@@ -558,8 +530,9 @@ class Request:
         row = self.of.row_of(self.branch)
         headers = self.of.routing.route(self.target, row)
         with self.of.routing.measuring(self.target, repeat):
-            outputs, said = send({**headers, **self.own_headers}, {}, self.call)
-        parts = self.take_answer(outputs, said, time.monotonic() - begin)
+            outputs, said = send(headers, {}, self.call)
+        parts = self._read(outputs)
+        self.of.take(said, time.monotonic() - begin)
         self.of.routing.record(self.target, row, headers, said, sum(t.nbytes for t in parts))
         return parts
 
@@ -571,10 +544,6 @@ class Forward(Request):
         super().__init__(model.target, client, run, run.place(row.cond, row.condition, row.index))
         self.model, self.row, self.loras = model, row, loras
         self.conditioning = ""  # its digest
-
-    def _describe(self) -> tuple[list, dict]:
-        conditioning = self.model.conditioning(self.row)[0] if self.row.conditions else ""
-        return ["forward", conditioning, [[d, r.strength] for d, r in self.loras], self.row.dims], self.row.step
 
     def _prepare(self) -> str:
         for d, r in self.loras:  # first, so that the model loads with them

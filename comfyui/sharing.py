@@ -33,12 +33,10 @@ ALL = 1e30  # bytes: more than any device has
 class Sharing:
     """What one sampling on a MODEL does about the local GPUs."""
 
-    is_enabled = True  # false in a child that samples ahead, which must not take back memory that ComfyUI uses
-
     def __init__(self, target, device: torch.device):
         self.target, self.device = target, device
         self.spare_bytes = 0  # of the GPU that no plan uses; 0 if the plan may change
-        self.shared = self._shared() if self.is_enabled and device.type != "cpu" else []
+        self.shared = self._shared() if device.type != "cpu" else []
 
     def _shared(self) -> list[tuple[str, str]]:
         """(node, device) of the cluster that are the device which ComfyUI uses."""

@@ -17,7 +17,7 @@ from .deferred import state as deferred_state
 from .endpoint import machine, offered_files, outage, remote_files, revisions
 from .endpoint import state as endpoint_state
 from .farm import routes as farm_routes
-from .forwards import forward_cache, replicas
+from .forwards import replicas
 from .forwards import state as forwards_state
 from .host import borrowing, console, entries, heap, input_copies, interrupt, running_prompt, stale, versions
 from .host import state as host_state
@@ -63,7 +63,6 @@ def _create_state(server: Any) -> None:
     host_state.wake_signal = interrupt.Signal()
 
     endpoint_state.cluster = cluster.Cluster()
-    forwards_state.forward_cache = forward_cache.ForwardCache()
     endpoint_state.machine = machine.Machine()
     endpoint_state.nodes_with_text = set()
     forwards_state.replicas = replicas.Directory()

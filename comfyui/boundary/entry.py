@@ -32,10 +32,9 @@ class Feature(enum.Enum):
     TILES = "sending tiles, batches and lists ahead"
     LISTS = "sending the items of a list ahead"
     WINDOWS = "sending context windows ahead"
-    LOOKAHEAD = "sampling queued prompts ahead, with or without Use my other GPUs,"
-    NODE_OUTPUTS = "taking finished nodes from other GPUs, which is faster than replaying their steps,"
+    LOOKAHEAD = "sampling queued prompts ahead"
+    NODE_OUTPUTS = "taking finished nodes from other GPUs"
     BUFFER_RELEASE = "freeing ComfyUI's GPU buffers after a node that ran ahead of its turn"
-    VRAM_HEADROOM = "keeping dynamic VRAM free for sampling ahead"
     NODE_TEXTS = "showing messages below the running node"
     BORROWING = "borrowing GPU memory from the agent"
     INTERRUPT = "reacting to Cancel without a delay"
@@ -45,7 +44,7 @@ class Feature(enum.Enum):
     PROMPT_HANDLERS = "running prompt handlers when a farm accepts a prompt"
 
 
-SWITCH_FEATURES = (Feature.LOOKAHEAD, Feature.NODE_OUTPUTS, Feature.BUFFER_RELEASE, Feature.VRAM_HEADROOM)
+SWITCH_FEATURES = (Feature.LOOKAHEAD, Feature.NODE_OUTPUTS, Feature.BUFFER_RELEASE)
 
 
 class Use(enum.Enum):

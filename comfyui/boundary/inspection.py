@@ -20,7 +20,7 @@ from .entry import Entry, Feature, format_signature, parse_version
 _OPTIONAL_MODULES = ("comfy_aimdo", "comfy_kitchen.tensor", "torch._dynamo")
 # The same holds for these in a script. A ComfyUI with a server must have them.
 _MODULES_OF_SERVER = ("execution", "comfy_execution", "comfy.cli_args")
-_FEATURES_OF_SERVER = (Feature.LOOKAHEAD, Feature.BUFFER_RELEASE, Feature.VRAM_HEADROOM)
+_FEATURES_OF_SERVER = (Feature.LOOKAHEAD, Feature.BUFFER_RELEASE)
 
 
 def find_library(entry: Entry) -> tuple[str, str]:

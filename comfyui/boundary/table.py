@@ -44,9 +44,9 @@ _CHILD_PACKS = "a child imports packs as ComfyUI does"
 _OVERLAY = "the executor has the user's prompt, and follows the rewritten one"
 _WRAPPED = "a loader is replaced only if no other pack has wrapped it"
 _FOREIGN_MERGE = "a model is recorded if another pack has replaced it"
-_CACHED_CALL = "a child observes this call, and a prompt may take its result"
+_CACHED_CALL = "a child observes this call"
 _EARLY_NODES = "nodes run outside the executor's order"
-_GPU_BUDGET = "the children and the agent share ComfyUI's GPU"
+_GPU_BUDGET = "a worker divides its memory with ComfyUI"
 _HANDOVER = "a shared prompt drops ComfyUI's own models from its cache"
 _CHECK = "a check repeats a step with ComfyUI's own model"
 _AFTER_NODE = "ComfyUI calls it after each node"
@@ -231,8 +231,6 @@ _SWITCH_HOOKS = [
     *declare(Feature.LOOKAHEAD, Use.OVERRIDDEN, _OVERLAY, "execution:IsChangedCache", ".dynprompt"),
     *declare(Feature.LOOKAHEAD, Use.REPLACED, "a child saves into its scratch folder", "folder_paths",
         "get_save_image_path(filename_prefix, output_dir, ...)"),
-    *declare(Feature.LOOKAHEAD, Use.REPLACED, "it includes the children's GPU memory", _MANAGEMENT,
-        "EXTRA_RESERVED_VRAM"),
     *declare(Feature.LOOKAHEAD, Use.REPLACED, "ComfyUI and its direct children share it", _MANAGEMENT,
         "MAX_PINNED_MEMORY optional"),
     *declare(Feature.LOOKAHEAD, Use.REPLACED, _WEIGHT_COPIES, _MANAGEMENT, "ensure_pin_budget(size, ...) optional"),
@@ -380,9 +378,6 @@ _SWITCH_READS = [
         "cleanup_ephemeral_models()"),
     *declare(Feature.BUFFER_RELEASE, Use.READ, _AFTER_NODE, "comfy.model_prefetch",
         "cleanup_prefetch_queues()"),
-    *declare(Feature.VRAM_HEADROOM, Use.READ, _GPU_BUDGET, "comfy_aimdo.control",
-        "lib", ".set_simple_vram_headroom"),
-    *declare(Feature.VRAM_HEADROOM, Use.READ, _GPU_BUDGET, _ARGUMENTS, "reserve_vram"),
 ]
 
 _NODE_OUTPUTS = [
@@ -393,7 +388,6 @@ _NODE_OUTPUTS = [
         "decode(...)", "decode_tiled(...)", "encode(...)", "encode_tiled(...)"),
     *declare(Feature.NODE_OUTPUTS, Use.REPLACED, _CACHED_CALL, "comfy.clip_vision:ClipVisionModel",
         "encode_image(...)"),
-    *declare(Feature.NODE_OUTPUTS, Use.READ, "it holds an encoded image", "comfy.clip_vision", "Output optional"),
     *declare(Feature.NODE_OUTPUTS, Use.READ, "a prompt shows the steps of its job", "comfy.utils",
         "ProgressBar optional"),
     *declare(Feature.NODE_OUTPUTS, Use.READ, "an adopted sampler shows previews", "latent_preview",
@@ -424,6 +418,7 @@ _CHILD = [
         "set_input_directory(input_dir)", "set_output_directory(output_dir)", "set_user_directory(user_dir)"),
     *declare(Feature.LOOKAHEAD, Use.REPLACED, "a child must leave the user's packs, files and logs alone", _ARGUMENTS,
         "disable_all_custom_nodes", "whitelist_custom_nodes", "temp_directory", "front_end_root", "verbose"),
+    *declare(Feature.LOOKAHEAD, Use.REPLACED, "a child prepares a guest's data on the CPU", _ARGUMENTS, "cpu"),
     *declare(Feature.LOOKAHEAD, Use.REPLACED, "a child needs none of these parts, and releases differ in them",
         _ARGUMENTS, "disable_partner_nodes optional", "enable_manager optional",
         "enable_agent optional", "enable_assets optional", "enable_asset_hashing optional", "disable_assets optional",

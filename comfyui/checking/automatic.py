@@ -49,10 +49,13 @@ class Check:
     gpu: Identity
     gpu_name: str
     reference: Reference
-    file: ModelFile  # See Checker._identify.
     other_cause: str = ""
     is_equal: bool = False  # A child in ComfyUI's PC computes it with the same code, on the same model of GPU.
     has_result: bool = False
+
+    @property
+    def file(self) -> ModelFile:
+        return _name_stored(self.reference.file)
 
     @property
     def attempt(self) -> Attempt:
@@ -81,7 +84,7 @@ class Checker:
         self._built_in = BuiltInChecks()
         self._kept = _Kept()
         self._household = Household()
-        self._direct: frozenset[Identity] = frozenset()  # The GPUs that belong to a direct child.
+        self._with_workers: frozenset[Identity] = frozenset()  # Only these GPUs are checked.
         self._attempts: dict[Attempt, str] = {}  # Why each has had no outcome.
         self._attempts_lock = threading.Lock()  # For replacing them.
 
@@ -96,12 +99,12 @@ class Checker:
         references = {name: each for name, each in kept.references.items() if name != file.name or each.file == file}
         self._kept = dataclasses.replace(kept, files={**kept.files, file.name: file}, references=references)
         gpus = [gpu.identity for gpu in self._household.gpus]
-        if gpus and not any(self._is_due(Attempt(gpu, self._identify(gpu, file), setup)) for gpu in gpus):
+        if gpus and not any(self._is_due(Attempt(gpu, _name_stored(file), setup)) for gpu in gpus):
             return False
         reference = references.get(file.name)
         if reference is None or reference.find_model() is None:
             return True
-        has_failed = any(Attempt(gpu, self._identify(gpu, file), reference.setup) in self._attempts for gpu in gpus)
+        has_failed = any(Attempt(gpu, _name_stored(file), reference.setup) in self._attempts for gpu in gpus)
         return reference.setup != setup and (bool(reference.other_cause) or has_failed)
 
     def keep(self, reference: Reference) -> None:
@@ -122,25 +125,27 @@ class Checker:
     def list_excluded(self, gpus: Sequence[GPU]) -> tuple[str, ...]:
         return tuple(gpu.name for gpu in gpus if open_store().is_excluded(gpu))
 
-    def list_due(self, household: Household, files: frozenset[str], direct_gpus: Collection[str]) -> list[events.Check]:
+    def list_due(
+        self, household: Household, files: frozenset[str], with_workers: Collection[str]
+    ) -> list[events.Check]:
         """A GPU that has left gets new attempts. Another workflow's model would evict the latest one from a GPU."""
         self._household = household
-        self._direct = frozenset(gpu.identity for gpu in household.usable if gpu.name in direct_gpus)
+        checked = [gpu for gpu in household.usable if gpu.name in with_workers]
+        self._with_workers = frozenset(gpu.identity for gpu in checked)
         usable = {gpu.identity for gpu in household.usable}
         self._forget_attempts(lambda attempt: attempt.gpu not in usable)
         kept = self._kept
         references = kept.references.values() if files == kept.workflow else ()
-        pairs = ((gpu, reference) for gpu in household.usable for reference in references)
-        checks = (Check(gpu.identity, gpu.name, each, self._identify(gpu.identity, each.file)) for gpu, each in pairs)
+        checks = (Check(gpu.identity, gpu.name, reference) for gpu in checked for reference in references)
         return [events.Check(each.gpu_name, each.reference.item, each) for each in checks if self._is_due(each.attempt)]
 
     def complete_request(self, job: Job, request: JobRequest) -> tuple[JobRequest, Payloads] | None:
         check = _find_check(job.subject)
-        if not self._is_due(check.attempt) or job.is_direct != check.file.revision.endswith(DIRECT_SUFFIX):
+        if not self._is_due(check.attempt):
             return None
         reference = check.reference
         check.other_cause = _find_other_cause(reference)
-        check.is_equal = job.is_direct and not job.is_guest and job.has_equal_gpu
+        check.is_equal = not job.is_guest and job.has_equal_gpu
         digest = hashlib.sha256(reference.data).hexdigest()
         inputs = {"model": list(reference.link), "forward": [FORWARD_ID, 0]}
         added = {
@@ -219,7 +224,7 @@ class Checker:
 
     def _describe_gpu(self, gpu: GPU) -> dict[str, Any]:
         kept = self._kept
-        identified = (self._identify(gpu.identity, file) for file in kept.files.values())
+        identified = map(_name_stored, kept.files.values())
         unchecked_files = (file for file in identified if not _has_outcome(gpu.identity, file))
         unchecked = {file.name: self._explain(kept, gpu.identity, file) for file in unchecked_files}
         can_retry = any(attempt.gpu == gpu.identity and attempt.file.name in unchecked for attempt in self._attempts)
@@ -227,15 +232,13 @@ class Checker:
         return {**entry, "lines": [*entry["lines"], *self._built_in.describe_images(gpu)]}
 
     def _explain(self, kept: _Kept, gpu: Identity, file: ModelFile) -> str:
+        if gpu not in self._with_workers:
+            return status.NEEDS_WORKER
         if (reference := kept.references.get(file.name)) is not None:
             return self._attempts.get(Attempt(gpu, file, reference.setup), status.WAITS_FOR_IDLE)
         if file.name in kept.obstacles:
             return f"It is not checked, because {kept.obstacles[file.name]}."
         return status.WAITS_FOR_PROMPT
-
-    def _identify(self, gpu: Identity, file: ModelFile) -> ModelFile:
-        """Returns a file as it is stored for the present owner of a GPU."""
-        return file._replace(revision=file.revision + DIRECT_SUFFIX) if gpu in self._direct else file
 
     def _is_due(self, attempt: Attempt) -> bool:
         return attempt not in self._attempts and not _has_outcome(attempt.gpu, attempt.file)
@@ -253,6 +256,11 @@ class Checker:
 def _find_check(subject: object) -> Check:
     assert isinstance(subject, Check)
     return subject
+
+
+def _name_stored(file: ModelFile) -> ModelFile:
+    """Returns a file as the outcome of a worker's check names it."""
+    return file._replace(revision=file.revision + DIRECT_SUFFIX)
 
 
 def _has_outcome(gpu: Identity, file: ModelFile) -> bool:

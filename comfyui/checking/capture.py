@@ -74,7 +74,7 @@ class Observer:
             with _logging_errors():
                 if node in item.prompt:
                     self._note_use(item.prompt[node]["class_type"], _list_models(inputs.values()))
-                has_own_model = running.replay is None and not running.times.is_substituted
+                has_own_model = not running.gpu and not running.times.is_substituted
                 if item.plan.mode is Mode.OTHER_PCS and has_own_model and not item.run_on and node in item.plan.loaders:
                     for capture in self._prepare(item, cache, node):
                         stack.enter_context(capture.installed())

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Repeats a kept forward with ComfyUI's own inputs and the cluster's model."""
+"""Repeats a kept forward with ComfyUI's own inputs and a worker's model."""
 
 from __future__ import annotations
 

@@ -11,14 +11,14 @@ from typing import Any
 from ..lookahead.core import options
 from .report_history import Clean, clean_reason
 
-NAMED_CHOICES = (options.UNCHOSEN, options.AUTOMATIC, options.THIS_GPU, options.ALL_TOGETHER)
+NAMED_CHOICES = (options.AUTOMATIC, options.THIS_GPU, options.ALL_TOGETHER)
 OTHER_GPU = "another GPU"  # It replaces a GPU's key, whose UUID identifies its owner.
 
 
 def describe_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the stored choices, without the keys of GPUs and the names of files."""
     described: dict[str, Any] = {}
-    if isinstance(route := stored.get("distorch.route"), str):
+    if isinstance(route := stored.get("distorch.route"), str) and route:
         described["route"] = _hide_key(route)
     if isinstance(model_routes := stored.get("distorch.modelRoutes"), dict):
         described["modelRoutes"] = sorted(_hide_key(route) for route in model_routes.values() if isinstance(route, str))

@@ -9,45 +9,29 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-import torch
-
 from ..errors import ClusterError
-from ..forwards.forward_cache import Send
+from ..forwards import outcome
 from ..gain.steps import StepTimer
 from ..lookahead.core.queued import Inputs, Outputs
-from ..lookahead.driver.dispatcher import Dispatcher
 from ..lookahead.executor import local
 from ..lookahead.executor.local import Call, Evaluator
-from ..lookahead.executor.replay import Replay
 from ..node_classes import quality_timer
 from ..prompts import graph
-from ..remote import Request
 from .workflow_measures import Times
 from .workflow_plan import Repetition
 
 TIMER_KEY = "check"
 
 
-class Forwards(Replay):
-    """Sends every forward to the cluster, and records which PCs the answers name."""
-
-    def __init__(self, dispatcher: Dispatcher, gpu: str) -> None:
-        super().__init__(dispatcher, None, gpu, " for the check")
-        self.node = ""  # the running one
-        self.pcs: dict[str, set[str]] = {}  # by node
-
-    def run(self, request: Request, send: Send) -> list[torch.Tensor]:
-        node, outputs = self.node, super().run(request, send)
-        self.pcs.setdefault(node, set()).update(request.of.outcome.list_pcs())
-        return outputs
-
-
 class Rendering:
-    """Has no fallback: an error of the cluster ends it. forwards is None for ComfyUI's own models."""
+    """Has no fallback: an error of the cluster ends it."""
 
-    def __init__(self, repetition: Repetition, forwards: Forwards | None = None) -> None:
+    def __init__(self, repetition: Repetition, gpu: str | None = None) -> None:
+        """gpu computes the split model. It is "" for all GPUs together, and None for ComfyUI's own models."""
         self.outputs: dict[str, Outputs] = {}  # of the nodes that have run
-        self.repetition, self.forwards = repetition, forwards
+        self.repetition = repetition
+        self._gpu = gpu
+        self._pcs: dict[str, set[str]] = {}  # by node: those that the cluster's answers have named
         # For each node, it has the duration, and the loading time if the steps show it.
         self._seconds: dict[str, tuple[float, float | None]] = {}
         self._steps = StepTimer()  # of the running node
@@ -58,10 +42,10 @@ class Rendering:
 
     async def run_node(self, node: str, call: Call, instance: Any, inputs: Inputs, **options: Any) -> Any:
         """Returns the result of ComfyUI's get_output_data."""
-        if self.forwards is not None:
-            self.forwards.node = node
         self._start, self._steps = time.perf_counter(), StepTimer()
-        result = await call(instance, inputs, **options)
+        with outcome.collecting() as outcomes:
+            result = await call(instance, inputs, **options)
+        self._pcs.setdefault(node, set()).update(pc for each in outcomes for pc in each.list_pcs())
         loading = self._steps.measure_loading(self._start) if node in self.repetition.samplers else None
         self._seconds[node] = time.perf_counter() - self._start, loading
         if not any(result[2:]):  # otherwise the executor has yet to finish the node
@@ -85,7 +69,7 @@ class Rendering:
                     prompt, {}, call, lambda other: None if other == node else find(other), lambda *_: None
                 ).evaluate(node)
             )
-            if self.forwards is not None and not self.forwards.gpu and node in self.repetition.list_model_loaders():
+            if self._gpu == "" and node in self.repetition.list_model_loaders():
                 # It loads the replicas before the first reported step.
                 self.outputs[node][0] = list(
                     quality_timer.TimeSampling().attach(self.outputs[node][0], [TIMER_KEY], [False])
@@ -118,24 +102,22 @@ class Rendering:
         return times
 
     def list_sampling_pcs(self) -> list[str]:
-        found = self.forwards.pcs if self.forwards else {}
-        return sorted({pc for node in self.repetition.samplers for pc in found.get(node, ())})
+        return sorted({pc for node in self.repetition.samplers for pc in self._pcs.get(node, ())})
 
     def list_local_nodes(self) -> list[str]:
         """Returns the nodes that have used a model without the cluster.
 
         An example is a decoder whose loader cannot be replaced.
         """
-        remote = self.forwards.pcs if self.forwards else {}
-        return [node for node in self.outputs if self.repetition.uses_model(node) and node not in remote]
+        return [node for node in self.outputs if self.repetition.uses_model(node) and not self._pcs.get(node)]
 
     def _verify_pcs(self) -> None:
-        if self.forwards is None:
+        if self._gpu is None:
             return
         if not self.list_sampling_pcs():
             raise ClusterError(
                 "no step was computed on the cluster; check with a workflow that has ComfyUI's own sampler"
             )
-        others = set().union(*self.forwards.pcs.values()) - {self.forwards.gpu}
-        if self.forwards.gpu and others:
+        others = set().union(*self._pcs.values()) - {self._gpu}
+        if self._gpu and others:
             raise ClusterError(f"{', '.join(sorted(others))} computed a part of the image; check again")

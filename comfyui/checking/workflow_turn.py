@@ -17,7 +17,7 @@ import execution
 
 from ..endpoint import state as endpoint_state
 from ..errors import ClusterError
-from ..lookahead.core import queued
+from ..lookahead.core import events, queued
 from ..lookahead.core.gpus import GPU, Household
 from ..lookahead.core.options import Imports
 from ..lookahead.core.placement import routes
@@ -34,7 +34,7 @@ from ..prompts.plan import Mode
 from . import automatic, references, store, workflow_direct
 from . import workflow_measures as measures
 from .workflow_plan import Repetition, choose_repetition
-from .workflow_rendering import Forwards, Rendering
+from .workflow_rendering import Rendering
 from .workflow_results import Result, Row
 from .workflow_verdict import LOCAL, SHARED
 
@@ -199,7 +199,7 @@ class CheckTurn(Turn):
             self._result.offers_sharing = measures.has_shared_gain(times, shared.times, shared.pcs, helpers)
 
     def _render(self, own: Rendering, prompt: graph.Prompt, gpu: GPU | None) -> _Rendered:
-        """Renders as that GPU's jobs do: in a direct child, or with the loaders in prompt."""
+        """Renders on that GPU's worker, or else as a split model with the loaders in prompt."""
         found = own.repetition
         is_in_job = found.image[0] in found.plan.child_prompt  # A decoder that stays in ComfyUI is not.
         data = self.request_direct_job(gpu if is_in_job else None, found.image)
@@ -211,10 +211,10 @@ class CheckTurn(Turn):
                 name: references.identify_file(name)[0].revision + automatic.DIRECT_SUFFIX for name in names.values()
             }
             return _Rendered(*workflow_direct.read_result(found, data), models, [data.job.gpu], [])
-        forwards = Forwards(self._dispatcher, gpu.name if gpu else "")
-        rendering = self._active = Rendering(found, forwards)
-        self._running.replay = forwards
-        forwards.install()
+        place = gpu.name if gpu else ""
+        rendering = self._active = Rendering(found, place)
+        self._dispatcher.post(events.TurnPlaced(None, place, is_delegated=True))
+        self._dispatcher.effects.await_freed_gpus()
         revisions = files.read_revisions(prompt)
         files.check_copies(prompt)
         images, times = rendering.complete(

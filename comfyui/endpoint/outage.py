@@ -4,7 +4,7 @@
 """Makes ComfyUI's running prompt wait while the cluster is unreachable or paused, or lacks a PC that the prompt needs.
 
 Every request may be repeated, so waiting is a retry loop around it. ComfyUI runs one prompt at a time, so the others
-stay queued. Scripts and the children that sample ahead have no running prompt, and get their errors at once.
+stay queued. Scripts have no running prompt, and get their errors at once.
 """
 
 from __future__ import annotations

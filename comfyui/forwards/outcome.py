@@ -10,13 +10,15 @@ run's forwards. A forecast is never part of the ratio.
 from __future__ import annotations
 
 import collections
+import contextlib
+import contextvars
 import dataclasses
 import json
 import math
 import re
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from ..endpoint import coded_state
@@ -24,6 +26,19 @@ from ..endpoint import state as endpoint_state
 from ..gain import timing, wording
 
 DEPENDS_ON_SHARES = re.compile(r"/(tokens|shards)\d")  # It matches such numerics classes.
+
+_COLLECTED: contextvars.ContextVar[list[Outcome] | None] = contextvars.ContextVar("distorch_outcomes", default=None)
+
+
+@contextlib.contextmanager
+def collecting() -> Iterator[list[Outcome]]:
+    """Yields a list that gets the outcome of each run which the enclosed code begins."""
+    outcomes: list[Outcome] = []
+    token = _COLLECTED.set(outcomes)
+    try:
+        yield outcomes
+    finally:
+        _COLLECTED.reset(token)
 
 
 def _parse(metadata: dict[str, str], key: str, kind: type) -> Any:
@@ -71,7 +86,6 @@ class Outcome:
         self._duration = ""  # with its ratio; set by finish
         self._total_seconds: float | None = None  # set by finish
         self._is_early = False
-        self._answers = self._answers_ahead = 0
         self.has_parallel_steps = False  # set before the first step
         self._lock = threading.Lock()
         self._shares: dict[str, float] = collections.defaultdict(float)  # summed over forwards, by PC or GPU
@@ -82,24 +96,18 @@ class Outcome:
         self._last: dict[str, str] = {}  # metadata
         self._start, self._end = math.inf, 0.0  # of the forwards
         self._place = ""  # names another PC that computed in ComfyUI's place
-        self._ahead_start, self._ahead_end = math.inf, 0.0  # of the forwards that were computed ahead
+        self._job_seconds: float | None = None  # set if a job has computed the run
         self.kernel_note = ""  # See timing.ClusterRun.
         timing.follow_run(self._describe_run)
+        if (collected := _COLLECTED.get()) is not None:
+            collected.append(self)
 
-    def note_place(self, text: str) -> None:
-        """Names the PC that computed the whole image."""
-        self._place = text
-
-    def note_ahead(self, text: str, start: float, end: float, is_early: bool = True) -> None:
-        """Does the same for a job's forward, between two times. is_early is False if the job began at its turn."""
+    def note_job(self, text: str, seconds: float, is_early: bool) -> None:
+        """Names the GPU whose job computed the whole image. is_early is False if the job began at its prompt's turn."""
         with self._lock:
+            self._place = text
+            self._job_seconds = seconds
             self._is_early = is_early
-            self._place, self._ahead_start, self._ahead_end = (
-                text,
-                min(self._ahead_start, start),
-                max(self._ahead_end, end),
-            )
-            self._answers_ahead += 1
 
     def list_pcs(self) -> list[str]:
         """Returns the GPUs that the answers have named. A PC's name stands for a GPU that has no other name."""
@@ -120,7 +128,6 @@ class Outcome:
         numerics = metadata.get("replica_class") or metadata.get("class", "")
         with self._lock:
             self._last, self._end = metadata, self._clock()
-            self._answers += 1
             self._start = min(self._start, self._end - seconds)
             for node in nodes:
                 if isinstance(node, dict) and node.get("node_name"):
@@ -156,9 +163,9 @@ class Outcome:
             weights = self._shares if any(self._shares.values()) else dict.fromkeys(self._shares, 1.0)
             alone = timing.record_sampling({name: weight / sum(weights.values()) for name, weight in weights.items()})
             seconds, total = self._end - self._start, self._clock() - self._created
-            if self._answers_ahead:  # it ran beside other prompts, so only its queue has a ratio
-                seconds, alone = self._ahead_end - self._ahead_start, None
-                total = seconds + (total if self._answers > self._answers_ahead else 0.0)
+            if self._job_seconds is not None:  # it ran beside other prompts, so only its queue has a ratio
+                seconds, total, alone = self._job_seconds, self._job_seconds, None
+            self._place = self._place or timing.read_place()
             self._total_seconds = total
             self._duration = wording.describe_duration(total, alone)
             return Image(
@@ -168,7 +175,7 @@ class Outcome:
                 steps=steps,
                 total_seconds=total,
                 alone_seconds=alone,
-                is_ahead=bool(self._answers_ahead),
+                is_ahead=self._job_seconds is not None,
                 shares=self._describe_shares(),
                 notes=self._describe_notes(),
             )
@@ -203,10 +210,7 @@ class Outcome:
         return "expected to be too large for one PC" if _parse(self._last, "speedup", dict).get("fits") is False else ""
 
     def _describe_replicas(self) -> str:
-        """Names the numerics classes if they differ, because equal seeds give equal images only within a class.
-
-        lookahead/executor/replay.py names the class of a whole prompt that ran in another one than the first replica's.
-        """
+        """Names the numerics classes if they differ, because equal seeds give equal images only within a class."""
         if len(self._classes) > 1:
             return "numerics class " + ", ".join(f"{c} on {' and '.join(on)}" for c, on in self._classes.items())
         return "on a replica" if len(self._pipelines) == 1 else f"on {len(self._pipelines)} replicas"

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Asks the cluster for replicas of a deployment, lists them, and binds runs and batch rows to them.
+"""Asks the cluster for replicas of a deployment, lists them, and binds batch rows to them.
 
 The coordinator adds a replica when the reported work repays its loading time. It sends an unbound forward to the
 replica that finishes it first, within the numerics class of the first replica. Only a binding reaches another class.
@@ -62,7 +62,7 @@ class Replica:
 
     @property
     def node(self) -> str:
-        """The name by which a run is bound to it."""
+        """The name by which a row is bound to it."""
         return self.name or self.nodes[0]
 
 
@@ -98,9 +98,9 @@ class _Deployment:
         self._sent: dict[bool, tuple[float, int]] = {}  # time and Demand.ready of the last request, by any_class
         self._measured: LRU[int, dict[str, collections.deque[float]]] = LRU(MAX_SIZES)  # by size and name
         # Independent forwards that ran without an on-demand replica. As many are expected to follow, so that many
-        # short batches or queues justify a replica as a long one does (the ski rental rule).
+        # short batches justify a replica as a long one does (the ski rental rule).
         self._missed = 0
-        self._single = 0  # forwards since the last batch or queue, for the same rule
+        self._single = 0  # forwards since the last batch, for the same rule
 
     def query(self, wanted: Demand) -> str:
         """Returns a demand as the query of a URL."""
@@ -193,22 +193,13 @@ def _corrections(listed: list[dict[str, Any]], times: dict[str, collections.dequ
     return {name: min(found) / forecasts[name] for name, found in times.items() if name in forecasts and min(found) > 0}
 
 
-class _Binding(NamedTuple):
-    node: str = ""
-    is_strict: bool = False
-    includes_parts: bool = False
-
-
 class Directory:
-    """The known replicas of all deployments, and the binding and demand of this process."""
+    """The known replicas of all deployments."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._deployments: weakref.WeakKeyDictionary[Any, dict[str, _Deployment]] = weakref.WeakKeyDictionary()
-        self.binding = _Binding()
         self.sampling_targets: list[Any] = []
-        self.queue_demand: Demand | None = None
-        self.has_queue = False
 
     def find(self, target: Target) -> _Deployment:
         """Returns the record of a target's deployment, which starts empty."""
@@ -222,7 +213,7 @@ class Directory:
 def demand(target: Target, ready: int, expected: int, *, any_class: bool, interval: float = REPEAT_SECONDS) -> None:
     """Reports independent work for a Target, without blocking. The coordinator forgets it after 10 s.
 
-    Set any_class only for whole prompts and batch rows, never for parts of one image.
+    Set any_class only for batch rows, never for parts of one image.
     """
     if ready > 1 and getattr(target, "owned", True):
         forwards_state.replicas.find(target).send(target.cluster, Demand(ready, expected, any_class), interval)
@@ -250,23 +241,6 @@ def count_ready(target: Target) -> int:
     """Returns the number of replicas that take unbound forwards, which is at least 1."""
     listed = list_replicas(target)
     return max(1, sum(r.is_ready and r.numerics == listed[0].numerics for r in listed))
-
-
-def bind(node: str, *, strict: bool = False, parts: bool = False) -> None:
-    """Binds the later forwards of this process's samplings to the replica on a PC. An empty name ends that.
-
-    With strict, they fail with the code "conflict" instead of using another replica. With parts, text encoders and
-    VAEs prefer that PC too, within their numerics class.
-    """
-    forwards_state.replicas.binding = _Binding(node, strict, parts)
-
-
-def expect_queue(wanted: Demand | None, *, has_queue: bool = False) -> None:
-    """Sets the queued work that a sampling reports when it requests its deployment, or clears it with None.
-
-    has_queue means that another PC could sample a queued prompt, so the following forwards count as independent work.
-    """
-    forwards_state.replicas.queue_demand, forwards_state.replicas.has_queue = wanted, has_queue
 
 
 def last_sampling_targets() -> list[Any]:
@@ -299,7 +273,6 @@ class Routing:
     """Chooses the replicas for the forwards of one run. Any thread may use it."""
 
     def __init__(self) -> None:
-        self.node = ""  # binds the whole run
         self.steps_at_once = 1  # multiplies the ready forwards of each later demand
         self._lock = threading.Lock()
         self._is_sampling = False
@@ -311,11 +284,6 @@ class Routing:
         self._trials: collections.Counter[tuple[str, str]] = collections.Counter()  # by deployment and replica
         self._has_answer = False
         self._is_in_trial = False
-
-    @property
-    def is_sampling(self) -> bool:
-        """False for the run of a text encoder or VAE."""
-        return self._is_sampling
 
     def begin_sampling(self) -> None:
         self._is_sampling, forwards_state.replicas.sampling_targets = True, []
@@ -329,37 +297,23 @@ class Routing:
                 self._demand = wanted
 
     def query(self, target: Target) -> str:
-        """Returns the query with which a run that has not begun requests its deployment. A bound run has none.
+        """Returns the query with which a run that has not begun requests its deployment.
 
         By it, the coordinator chooses between devices that share each forward and a replica on each of them.
         """
-        if self._demand is None or self.node or forwards_state.replicas.binding.node:
-            return ""
-        return forwards_state.replicas.find(target).query(
-            max(self._demand, forwards_state.replicas.queue_demand or self._demand)
-        )
+        return "" if self._demand is None else forwards_state.replicas.find(target).query(self._demand)
 
     def route(self, target: Target, row: int) -> dict[str, str]:
         """Returns the HTTP headers of a forward, and reports the run's demand. The deployment must be placed."""
-        binding = forwards_state.replicas.binding
         with self._lock:
             if self._is_sampling and target not in forwards_state.replicas.sampling_targets:
                 forwards_state.replicas.sampling_targets.append(target)
-            node = self.node or (binding.node if self._is_sampling else _preferred_node(target, binding))
-            is_strict = self._is_sampling and binding.is_strict and node == binding.node
-            if not node and self._demand is not None:
-                interval = RENEW_SECONDS if self._has_answer and _are_replicas_ready(target) else REPEAT_SECONDS
-                demand(
-                    target,
-                    self._demand.ready,
-                    self._demand.expected,
-                    any_class=self._demand.any_class,
-                    interval=interval,
-                )
-                node = self._node_of_row(target, row)
-            if not node or node in self._lost and not is_strict:
+            if (wanted := self._demand) is None:
                 return {}
-        return {HEADER: urllib.parse.quote(node), **({HEADER_ONLY: "1"} if is_strict else {})}
+            interval = RENEW_SECONDS if self._has_answer and _are_replicas_ready(target) else REPEAT_SECONDS
+            demand(target, wanted.ready, wanted.expected, any_class=wanted.any_class, interval=interval)
+            node = self._node_of_row(target, row)
+            return {HEADER: urllib.parse.quote(node)} if node and node not in self._lost else {}
 
     def _node_of_row(self, target: Target, row: int) -> str:
         """The rows are assigned once, so that each stays in its class for all steps. The caller holds the lock."""
@@ -428,7 +382,7 @@ class Routing:
                 self._lost.add(bound)
             elif bound and bound in self._assigned.get(target.part, ()):
                 self._computed.setdefault((bound, numerics), set()).add(row)
-            is_independent = forwards_state.replicas.has_queue or self._demand is not None and self._demand.ready > 1
+            is_independent = self._demand is not None and self._demand.ready > 1
         deployment = forwards_state.replicas.find(target)
         deployment.count_forward(is_independent)
         deployment.record(stages[0], size, max(s.seconds for s in stages))
@@ -465,13 +419,6 @@ def _describe_rows(rows: set[int], node: str, numerics: str, is_lost: bool) -> s
             "and continued in another class, because that replica was lost"
         )
     return f"{images} ran on {node} (numerics class {numerics}); to repeat that, set run_on to {node} in the loader"
-
-
-def _preferred_node(target: Target, binding: _Binding) -> str:
-    """Returns the PC that the process's binding chooses for a text encoder or VAE, or ""."""
-    listed = list_replicas(target) if binding.includes_parts else []
-    is_there = any(r.node == binding.node and r.is_ready and r.numerics == listed[0].numerics for r in listed)
-    return binding.node if is_there else ""
 
 
 def _stages_of(metadata: Metadata) -> list[_Stage]:

@@ -8,8 +8,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from .forward_cache import ForwardCache
     from .replicas import Directory
 
-forward_cache: ForwardCache
 replicas: Directory

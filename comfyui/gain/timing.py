@@ -47,6 +47,7 @@ class NodeTime:
     steps: StepTimer = dataclasses.field(default_factory=StepTimer)
     shares: list[Mapping[str, float]] = dataclasses.field(default_factory=list)  # of each sampling on the cluster
     describe_run: Callable[[], ClusterRun] = ClusterRun  # See follow_run.
+    place: str = ""  # See PromptTime.
 
     @property
     def key(self) -> str:
@@ -73,6 +74,12 @@ def describe_run() -> ClusterRun:
     return running[0].describe_run() if running else ClusterRun()
 
 
+def read_place() -> str:
+    """Returns PromptTime.place for the running node."""
+    running = _RUNNING.get()
+    return running[0].place if running else ""
+
+
 def record_sampling(shares: Mapping[str, float]) -> float | None:
     """Records each PC's fraction of a sampling that the running node has finished. Returns its baseline, or None."""
     if (running := _RUNNING.get()) is None:
@@ -88,6 +95,7 @@ class PromptTime:
         self.works, self._baselines, self._clock = works, baselines, clock
         self.nodes: dict[str, NodeTime] = {}  # that have started; a cached node never does
         self.is_substituted = False  # Use my other GPUs has replaced its loaders
+        self.place = ""  # a remark for its samplings, if its split model is on one other GPU
         self.first_step_ahead: float | None = None  # the time, if another PC has sampled it ahead
 
     @property
@@ -113,7 +121,7 @@ class PromptTime:
             sizes, work = [], work._replace(key=work.digest)
         is_delegated = is_precomputed or uses_model and (self.is_substituted or work.uses_cluster)
         node = self.nodes[name] = NodeTime(
-            work, sizes, any(map(MODEL_INPUTS.fullmatch, inputs)), is_delegated, self._clock()
+            work, sizes, any(map(MODEL_INPUTS.fullmatch, inputs)), is_delegated, self._clock(), place=self.place
         )
         token = _RUNNING.set((node, self._baselines))
         try:

@@ -161,9 +161,6 @@ class _ReplayingForward(Forward):
         super().__init__(*args)
         self._cache = cache
 
-    def identify(self) -> str:
-        return ""  # the agents' cache changes with it
-
     def _run(self) -> list[torch.Tensor]:
         rows = [self.row]
         for _ in range(MAX_REPLAYS + 1):

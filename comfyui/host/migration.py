@@ -1,10 +1,11 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Converts the JSON files of earlier releases. Other modules read only the current form."""
+"""Converts the JSON files and the settings of earlier releases. Other modules read only the current form."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 VERSION = 1  # Raise it, and add a step to migrate, if an earlier release would misread a file.
@@ -19,3 +20,17 @@ def migrate(name: str, content: Any) -> dict[str, Any]:
     if content["version"] != VERSION:
         raise ValueError(f"it has version {content['version']!r}, which needs a later node pack")
     return dict(content)
+
+
+def migrate_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns ComfyUI's settings in the current form.
+
+    A setup without a route kept single prompts on ComfyUI's GPU unless the user shared them, and Automatic must do the
+    same. Settings without the switch belong to no setup yet, and get a new one's values when it is turned on.
+    """
+    current = {name: value for name, value in stored.items() if name != "distorch.routeOfferDismissed"}
+    if stored.get("distorch.useOtherPCs") is not None and not stored.get("distorch.route"):
+        current["distorch.route"] = "automatic"
+        if stored.get("distorch.shareSingleImages") is None:
+            current["distorch.shareSingleImages"] = False
+    return current

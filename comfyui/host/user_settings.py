@@ -11,7 +11,7 @@ from typing import Any
 
 import folder_paths
 
-from . import private_file
+from . import migration, private_file
 
 
 def find_file() -> str:
@@ -41,5 +41,15 @@ def write_all(values: dict[str, Any]) -> bool:
     """
     if (stored := read()) is None:
         return False
-    private_file.write(os.path.realpath(find_file()), json.dumps({**stored, **values}, indent=4))
+    _replace({**stored, **values})
     return True
+
+
+def migrate() -> None:
+    """Converts the settings of an earlier release. Call it before a page can store any. Raises OSError."""
+    if (stored := read()) is not None and (current := migration.migrate_settings(stored)) != stored:
+        _replace(current)
+
+
+def _replace(settings: dict[str, Any]) -> None:
+    private_file.write(os.path.realpath(find_file()), json.dumps(settings, indent=4))

@@ -3,13 +3,13 @@
 
 """Samples queued prompts ahead on idle GPUs. docs/design/sampling-ahead.md describes the behaviour.
 
-A confined child process for each idle GPU runs a queued prompt, and ComfyUI keeps the outputs of its costly nodes
-and the cluster's answers to its forwards. At the prompt's turn, ComfyUI takes each of them only if its own inputs are
-the same. A child that has computed something else has only wasted an idle GPU's time. A second executor
-in ComfyUI's own process would be unsafe, because progress, interrupts and the random generator are global.
+A worker on each idle GPU runs a queued prompt with ComfyUI's own code, and ComfyUI keeps the outputs of its costly
+nodes. At the prompt's turn, ComfyUI takes each of them only if its own inputs are the same. A worker that has computed
+something else has only wasted an idle GPU's time. A second executor in ComfyUI's own process would be unsafe, because
+progress, interrupts and the random generator are global.
 
-A direct child computes on its GPU itself, with ComfyUI's own models. docs/design/direct-jobs.md describes that.
-docs/design/node-outputs.md describes the results of all jobs.
+A worker is a confined child process on this PC, or a guest on another one. docs/design/direct-jobs.md describes both.
+docs/design/node-outputs.md describes their results.
 
 The folders, each of which imports only earlier ones:
 

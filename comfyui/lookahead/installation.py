@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from .. import boundary
 from ..endpoint import state as endpoint_state
-from ..host import private_file, versions
+from ..host import private_file, user_settings, versions
 from ..host.running_prompt import CHILD_VARIABLE
 from ..sentences import capitalise
 from ..setup import marker
@@ -42,19 +42,21 @@ class Installation:
         """Does nothing in a script, or in a child."""
         if getattr(server, "prompt_queue", None) is None or os.environ.get(CHILD_VARIABLE):
             return
+        try:
+            user_settings.migrate()
+        except OSError as error:
+            log.warning("distorch: cannot convert the settings of an earlier release (%s). Make them writable", error)
         if not boundary.is_on(boundary.Feature.LOOKAHEAD):
             self._refuse_guests()
             return
         try:
             from .driver import routes
-            from .driver.hardware import memory
             from .driver.planning import menus, origins, remote_loras
 
             hooks = create_hooks(server)
             remote_loras.install()
             hooks.install()
             menus.Menus(hooks.dispatcher.follow_files).install(server)
-            memory.free_on_request(server.prompt_queue)
             routes.serve(server, hooks.dispatcher)
             endpoint_state.machine.describe_comfyui = origins.describe_comfyui
         except (ImportError, AttributeError) as error:  # ComfyUI would otherwise drop all nodes of the pack.

@@ -322,9 +322,7 @@ class LoadControlNet(UploadingLoader):
         name = inputs.get(self.INPUT) or ""
         if not (local := self.find_local_file(name)):
             return super().find_files(inputs)
-        # ComfyUI needs a copy too when it replays a child's job.
-        copies = 1 if endpoint_state.cluster.fixed_client is None else 2
-        needed = copies * os.path.getsize(local) + SPARE_RAM_BYTES
+        needed = os.path.getsize(local) + SPARE_RAM_BYTES
         if comfy.model_management.get_free_memory(loading.CPU) < needed:
             raise NeedsLocalModel(
                 f"uploading {name} needs {memory_size(needed)} of free RAM; "

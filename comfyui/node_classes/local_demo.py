@@ -12,7 +12,6 @@ import comfy.sd
 
 from .. import connection, wire
 from ..cluster import DEMO
-from ..endpoint import state as endpoint_state
 from ..errors import ClusterError
 from . import state as node_classes_state
 
@@ -21,9 +20,7 @@ log = logging.getLogger("distorch")
 
 def is_needed(model: str) -> bool:
     """Returns whether a loader names the demo model in a ComfyUI that uses no cluster."""
-    if model != DEMO or endpoint_state.cluster.fixed_client is not None:
-        return False  # The child has a fixed client, and may not read the files that hold a connection line.
-    return not (connection.given() or connection.is_managed())
+    return model == DEMO and not (connection.given() or connection.is_managed())
 
 
 def load() -> Any:

@@ -1,10 +1,12 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Plans a job whose models an agent can load. It imports nothing of ComfyUI.
+"""Plans a prompt whose models an agent can load. It imports nothing of ComfyUI.
 
-The child runs the samplers of the cluster's models, the later nodes that use such models, and all nodes that these
-need. Where a node cannot run in a child, ComfyUI sends the first data that follows from it. A plan is only a guess: if
+The plan covers the samplers of those models, the later nodes that use such models, and all nodes that these need. A
+split model computes these nodes with distorch's loaders, and a worker runs them with the user's.
+
+Where a node cannot run in a child, ComfyUI sends the first data that follows from it. A plan is only a guess: if
 it is wrong, the inputs of the child's nodes differ from ComfyUI's, and their results are not used.
 """
 
@@ -21,7 +23,6 @@ from . import forwards, graph, guests, moves, settings, sizes
 from .graph import Node, Prompt, ancestors, links
 from .moves import Move
 from .plan import (
-    ABSENT_ENCODER_NODE,
     INPUT_NODE,
     LOADER_PREFIX,
     Mode,
@@ -45,7 +46,7 @@ RESULT_TYPES = {"LATENT", "IMAGE", "AUDIO", "VIDEO"}
 MERGING_CLASSES = re.compile("lora|merge", re.IGNORECASE)  # matches the nodes that change the weights of a MODEL
 COUNTERS = re.compile("seed|index")  # the names of inputs that change with each prompt and not its duration
 LOOP_TYPE = re.compile("FLOW_CONTROL|LIST_CONTROL|LOOP")  # links the beginning of a loop to its end
-MAX_OWN_MODEL_BYTES = 1 << 30  # of the files that one node loads in a child, where they take memory from ComfyUI's GPU
+MAX_OWN_MODEL_BYTES = 1 << 30  # A node that is not replaced and loads larger files stays in ComfyUI.
 FAILS_IN_CHILD = "fails in the child process"
 
 
@@ -82,19 +83,19 @@ class JobPlanner:
         found: dict[str, Move],
         failing: Container[str],
         remote: dict[str, dict[str, tuple[str, ...]]],
-        is_direct_only: bool = False,
+        keeps_loaders: bool = False,
     ) -> None:
         """remote has the result of moves.find_remote_files for each loader that lacks a file, including LoRAs.
 
-        With is_direct_only, the child runs the user's own loaders, so they need no replacement. A loader that another
+        With keeps_loaders, the child runs the user's own loaders, so they need no replacement. A loader that another
         pack has wrapped still stays, because no key covers what that pack does to the weights.
         """
-        self.is_direct_only = is_direct_only
+        self.keeps_loaders = keeps_loaders
         self.remote = remote
         self.failing = failing
         self.prompt, self.catalog, self.mode = graph.drop_disabled_branches(prompt), catalog, mode
         self.moves = {node: move for node, move in found.items() if move.node}
-        if is_direct_only:
+        if keeps_loaders:
             unwrapped = ((node, move) for node, move in found.items() if not move.is_wrapped)
             self.moves = {node: dataclasses.replace(move, node=None, name_output=None) for node, move in unwrapped}
         self.staying = {node: move.obstacle for node, move in found.items() if node not in self.moves}
@@ -108,7 +109,7 @@ class JobPlanner:
         self.samplers: dict[str, None] = {}  # an ordered set
         self.sampled: set[str] = set()
         self.looped: dict[str, str] = {}  # the nodes in or after one of ComfyUI's loops, with its first node
-        self.absent_encoders: set[str] = set()  # loaders
+        self.local_encoders: set[str] = set()  # the loaders of text encoders that are not replaced
         self.inputs: dict[str, str] = {}  # nodes whose data ComfyUI must send, with the reason
         self.blocked: dict[str, str] = {}  # nodes whose outputs a child cannot have, with the reason
         for node, value in prompt.items():
@@ -199,7 +200,7 @@ class JobPlanner:
         outputs, name = set(self.classes[node].outputs), graph.describe_node(self.prompt, node)
         is_local_loader = self.is_loader(node) and not self.is_on_cluster(node) and not self.taken[node]
         if is_local_loader and outputs == {"CLIP"}:
-            self.absent_encoders.add(node)
+            self.local_encoders.add(node)
             return
         can_be_sent = node not in self.sampled and self.has_only_data(node)
         if can_be_sent and not self.taken[node] and self.prompt[node]["class_type"] in self.failing:
@@ -210,7 +211,7 @@ class JobPlanner:
         local = sorted(model.loader for model in self.taken[node] if not self.is_on_cluster(model.loader))
         if not reason and can_be_sent and local:
             # ComfyUI has the model on its GPU already, so it computes the node if it may.
-            encoders = [loader for loader in local if loader in self.absent_encoders]
+            encoders = [loader for loader in local if loader in self.local_encoders]
             if encoders or node not in self.after_impure:
                 reason = f"{graph.describe_node(self.prompt, (encoders or local)[0])} loads a model in ComfyUI"
         if reason:
@@ -255,9 +256,7 @@ class JobPlanner:
     def make_child_node(self, node: str) -> Node:
         if node in self.inputs or node in self.blocked:
             return make_stand_in(INPUT_NODE, reason=self.inputs.get(node) or self.blocked[node])
-        if node in self.absent_encoders:
-            return make_stand_in(ABSENT_ENCODER_NODE, loader=graph.describe_node(self.prompt, node))
-        if self.is_direct_only and node in self.moves:
+        if self.keeps_loaders and node in self.moves:
             return self.resolve_constants(node)
         return replace_loader(self.prompt, node, self.moves)
 
@@ -354,13 +353,13 @@ class JobPlanner:
         """Returns the packs' output nodes that ComfyUI must run too."""
         return sorted(node for node in adoptable if self.classes[node].is_output and not self.classes[node].is_builtin)
 
-    def explain_replayed(self, in_job: Collection[str], adoptable: Collection[str]) -> dict[str, str]:
-        """Returns the costly nodes that ComfyUI must run too, each with a text that completes "because of"."""
-        causes = dict.fromkeys(self.list_showing(adoptable), "shows or saves its result")
-        for node, user in self.list_sharing(in_job):
-            if node in adoptable:
-                causes[node] = f"shares a model with {graph.describe_node(self.prompt, user)}"
-        return {node: f"{graph.describe_node(self.prompt, node)}, which {cause}" for node, cause in causes.items()}
+    def find_adoption_obstacle(self, in_job: Collection[str], adoptable: Collection[str]) -> str:
+        """Returns a clause on a costly node of the job that ComfyUI must run too, or ""."""
+        describe = functools.partial(graph.describe_node, self.prompt)
+        for node in self.list_showing(adoptable):
+            return f"{describe(node)} shows or saves its result"
+        sharing = ((node, user) for node, user in self.list_sharing(in_job) if node in adoptable)
+        return next((f"{describe(node)} shares a model with {describe(user)}" for node, user in sharing), "")
 
     def may_compute(self, node: str) -> bool:
         """Returns False for a node that only patches its models or passes them on. A patch may encode an image."""
@@ -402,7 +401,7 @@ class JobPlanner:
         for node in child_prompt:
             for file, pcs in self.remote.get(node, {}).items():
                 return f"{file} is only on {' and '.join(pcs)}"
-            if node in self.moves and self.classes[node].obstacle:
+            if (node in self.moves or node in self.local_encoders) and self.classes[node].obstacle:
                 return f"{graph.describe_node(self.prompt, node)} {self.classes[node].obstacle}"
         return next((reason for node, reason in inputs.items() if self.needs_model(node)), "")
 
@@ -415,9 +414,7 @@ class JobPlanner:
         if not loaders:
             return Plan(obstacle=obstacle if self.mode is not Mode.EXPLICIT else "", staying=self.staying)
         diffusion = sorted(frozenset().union(*loaders.values()))
-        targets = list(filter(self.is_target, self.order))
-        if pinned := [loader for loader in diffusion if self.prompt[loader]["inputs"].get("run_on")]:
-            targets, obstacle = [], f"{graph.describe_node(self.prompt, pinned[0])} chooses a PC in run_on"
+        targets = [] if self.mode is Mode.EXPLICIT else list(filter(self.is_target, self.order))
         if self.moves and (reason := self.find_fallback_obstacle()):
             targets, obstacle = [], f"{reason}, which cannot return to ComfyUI's models"
         nodes = {node: self.make_child_node(node) for node in self.order}
@@ -447,7 +444,7 @@ class JobPlanner:
         with_local_files = [node for node in users_loaders if self.moves[node].needs_local_file]
         in_job = [node for node, value in child_prompt.items() if value["class_type"] != INPUT_NODE]
         adoptable = set(filter(self.is_adoptable, in_job))
-        replayed = self.explain_replayed(set(in_job), adoptable)
+        direct_obstacle = self.find_direct_obstacle(child_prompt, inputs)
         return Plan(
             mode=self.mode,
             digests=self.digests,
@@ -465,23 +462,16 @@ class JobPlanner:
             forwards_per_step=work.count_forwards(busiest),
             steps_at_once=2 if any(_enables_parallel_steps(self.prompt[node]) for node in self.order) else 1,
             is_video=sizes.has_video(self.prompt, loaders),
-            has_one_class=any(self.prompt[loader]["inputs"].get("numerics") == "one" for loader in diffusion),
             child_prompt=child_prompt,
             targets=tuple(targets),
             shareable=shareable,
             inputs=inputs,
-            own_model_bytes=sum(
-                self.sizes[node]
-                for node, value in child_prompt.items()
-                if value["class_type"] == self.prompt[node]["class_type"]
-            ),
             key=graph.digest([self.mode.name, [[node, self.digests[node]] for node in child_prompt], *self.remote]),
-            obstacle=obstacle,
-            replay_obstacle=next(iter(replayed.values()), ""),
-            adoptable=frozenset(adoptable - replayed.keys()),
+            obstacle=obstacle if self.mode is not Mode.EXPLICIT else "",
+            adoptable=frozenset(adoptable),
             transforming=frozenset(filter(self.is_transforming, in_job)),
             users_loaders=users_loaders,
-            direct_obstacle=self.find_direct_obstacle(child_prompt, inputs),
+            direct_obstacle=direct_obstacle or self.find_adoption_obstacle(set(in_job), adoptable),
             guest_inputs=division.inputs,
             guest_obstacle=self.explain_loaders(with_local_files) or division.obstacle,
             unlisted_node=division.unlisted_node,

@@ -242,7 +242,7 @@ def place_loader(
     """Returns a replacing loader for some GPUs. Another generation gives it another key in ComfyUI's cache."""
     inputs: dict[str, Any] = {"excludes": "\n".join(excludes), "generation": generation}
     if node["class_type"] in DIFFUSION_LOADERS:
-        inputs["record_apart"] = is_shared  # One GPU gains nothing from it, and a replay would take longer.
+        inputs["record_apart"] = is_shared  # One GPU gains nothing from it.
         sharing = sharing or Sharing()
         flags = {
             "mixes_numerics": sharing.numerics == "any",

@@ -269,5 +269,4 @@ class _OutputPlanner(JobPlanner):
             has_unknown_work=any(self.has_pack_work(node) or self.may_hide_model(node) for node in in_job),
             skippable_loaders=self.list_skippable_loaders(loaders, in_job),
             obstacle=self.explain_staying_node(),
-            own_model_bytes=0,  # The child has a GPU of its own.
         )

@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
 INPUT_NODE = "DistorchLookaheadInput"  # replaces a node whose outputs only ComfyUI can compute
 PRELOAD_NODE = "DistorchLookaheadPreload"  # moves a model to a child's GPU before Run
-ABSENT_ENCODER_NODE = "DistorchLookaheadAbsentEncoder"  # replaces the loader of a local text encoder
 LOADER_PREFIX = "DistorchLoad"
 RUN_ON_CLUSTER = "DistorchRunOnCluster"
 CHAINING_CLASSES = re.compile("shark.*sampler", re.IGNORECASE)  # RES4LYF's samplers, whose LATENT holds their model
@@ -94,17 +93,14 @@ class Plan:
     forwards_per_step: int = 1
     steps_at_once: int = 1  # 2 if a sampler may finish its steps in pairs
     is_video: bool = False  # see sizes.has_video
-    has_one_class: bool = False  # a loader forbids other numerics classes
     child_prompt: Prompt = dataclasses.field(default_factory=dict)
     targets: tuple[str, ...] = ()  # the nodes that the child is asked for
     # These nodes have only data. Each has the sockets that the child uses.
     shareable: dict[str, frozenset[int]] = dataclasses.field(default_factory=dict)
     # ComfyUI must send these shareable nodes. Each has the reason.
     inputs: dict[str, str] = dataclasses.field(default_factory=dict)
-    own_model_bytes: int = 0  # that the child loads itself
     key: str = ""  # equal for prompts with the same job
     obstacle: str = ""  # names the node that keeps a sampler in ComfyUI, or is empty
-    replay_obstacle: str = ""  # Why ComfyUI must run one of the job's costly nodes too. It completes "because of".
     # These are the loaders of moves in child_prompt, as the user has them.
     users_loaders: Prompt = dataclasses.field(default_factory=dict)
     direct_obstacle: str = ""  # a clause on why a child cannot run it with those loaders

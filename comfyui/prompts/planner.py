@@ -20,13 +20,12 @@ def make_plan(
     outputs: Iterable[str],
     catalog: Catalog,
     mode: Mode = Mode.EXPLICIT,
-    refused: Container[str] = (),
     failing: Container[str] = (),
 ) -> Plan:
     """Returns the plan of a validated prompt. outputs are the ids of the output nodes that it runs.
 
-    A prompt that has one of the pack's loaders of diffusion models is always explicit. refused has the digests of
-    replacing loaders that the cluster cannot serve. failing has the classes whose nodes have failed in a child.
+    A prompt that has one of the pack's loaders of diffusion models is always explicit, and has no targets. failing has
+    the classes whose nodes have failed in a child.
 
     If loaders that the agent cannot replace leave nothing to sample ahead, the plan is for direct children alone.
     """
@@ -34,17 +33,12 @@ def make_plan(
     used = {node: prompt[node] for node in ancestors(prompt, outputs)}
     if mode is Mode.EXPLICIT or any(value["class_type"] in moves.DIFFUSION_LOADERS for value in used.values()):
         return JobPlanner(used, outputs, catalog, Mode.EXPLICIT, {}, failing, {}).plan()
-    kept = Move(obstacle="loads a model that the cluster has refused")
     host = catalog.describe_host()
     replacements = moves.find_moves(used, host)
     remote = {node: files for node in used if (files := moves.find_remote_files(used, node, host))}
     patched = _find_patched_nodes(used, outputs, catalog)
     for node, move in replacements.items():
-        if (
-            move.node and graph.digest(move.node) in refused and node not in remote
-        ):  # ComfyUI could not run that loader either.
-            replacements[node] = kept
-        elif move.patch_obstacle and node in patched:
+        if move.patch_obstacle and node in patched:
             replacements[node] = Move(obstacle=move.patch_obstacle, name=move.name)
         if node in patched and host.find_wrapper(moves.MERGE_METHOD):
             replacements[node] = dataclasses.replace(replacements[node], is_wrapped=True)
@@ -52,11 +46,11 @@ def make_plan(
     if mode is not Mode.OTHER_PCS:
         return planned
     if not planned.targets and planned.staying:
-        direct = JobPlanner(used, outputs, catalog, mode, replacements, failing, remote, is_direct_only=True).plan()
-        if direct.targets and direct.agent_obstacle and not direct.direct_obstacle and not direct.replay_obstacle:
+        direct = JobPlanner(used, outputs, catalog, mode, replacements, failing, remote, keeps_loaders=True).plan()
+        if direct.targets and direct.agent_obstacle and not direct.direct_obstacle:
             planned = direct
     if not host.can_adopt_outputs:
-        return dataclasses.replace(planned, replay_obstacle="a change in this ComfyUI", adoptable=frozenset())
+        return dataclasses.replace(planned, direct_obstacle="this ComfyUI is too new or too old for node outputs")
     if find_cluster_node(used):  # A direct child has no connection.
         return planned
     named = {node: missing for node, value in used.items() if (missing := host.find_missing(value))}

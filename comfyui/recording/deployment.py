@@ -22,7 +22,6 @@ from ..cluster import Target
 from ..endpoint import state as endpoint_state
 from ..endpoint import uploads
 from ..errors import Cancelled, ClusterError
-from ..forwards import state as forwards_state
 from ..host import interrupt
 from ..lru import LRU
 from . import blobs, pack_weights
@@ -118,17 +117,6 @@ class RecordedForward(remote.Request):
         super().__init__(target, target.cluster.client(), run, place)
         self.graph, self.kept, self.bundle, self.blob = graph, kept, bundle, target.remember(graph)
         self.future = self.client.threads.submit(self.run)
-
-    def _describe(self) -> tuple[list[Any], dict[str, torch.Tensor]]:
-        """A large input is named by its blob's digest, which is computed only once for a kept one."""
-        inputs = {i: given.data for i, given in enumerate(self.graph.inputs)}
-        large = {
-            i: self.kept.get(i) or Blob({"data": data})
-            for i, data in inputs.items()
-            if data.numel() >= blobs.MIN_KEPT_BYTES
-        }
-        small = {str(i): data for i, data in inputs.items() if i not in large}
-        return ["recorded", self.graph.digest, [[i, blob.digest] for i, blob in large.items()]], small
 
     def _check_size(self) -> None:
         """Raises the coordinator's error for a body that is too large, before any placement or upload."""
@@ -230,7 +218,7 @@ class Branch:
     def observe(self) -> Iterator[Callable | None]:
         """Surrounds one recorded call. Yields the observer of its events, which sends a predicted forward ahead."""
         sampling = self.parent.sampling
-        if sampling is not None and not forwards_state.forward_cache.is_replaying():
+        if sampling is not None:
             self._prediction = sampling.find_predictor(self.key).predict(self._send_ahead)
         try:
             yield self._prediction.observe if self._prediction else None

@@ -61,7 +61,7 @@ FAILURE_TITLES = {
     failures.START: "distorch's child process cannot start on this PC.",
     failures.GPU: "distorch's child process cannot open this PC's GPU.",
     failures.PROCESS: "distorch's child process on this PC has crashed or hangs.",
-    failures.CHILD_MEMORY: "This PC's GPU has too little free memory to prepare prompts.",
+    failures.CHILD_MEMORY: "The GPU has too little free memory for this workflow.",
     failures.TEST: "A short test job has failed.",
 }
 HOW_TO_FIX = Button("How to fix it", Action.SHOW_DETAILS)

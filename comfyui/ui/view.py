@@ -120,7 +120,6 @@ class Route:
     choices: tuple[Choice, ...]
     model: str
     is_for_model: bool
-    is_offered: bool
     asks_about_videos: bool
     title: str
     is_preview: bool = False  # It describes the open workflow, and not the last prompt.

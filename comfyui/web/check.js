@@ -6,7 +6,7 @@
 import { api } from "../../scripts/api.js";
 import { app } from "../../scripts/app.js";
 import { drawSides, element, openDialog } from "./dialog.js";
-import { describePrompt, post, ROUTE, readSetting, SHARE_IMAGES, USE_OTHER_PCS, writeSetting } from "./other_pcs.js";
+import { describePrompt, post } from "./other_pcs.js";
 
 /**
  * @typedef {import("./dialog.js").Frames} Frames
@@ -137,20 +137,9 @@ function drawComparison(row, local, gain) {
   return element("section", {}, text, images, ...(controls.length > 0 ? [element("footer", {}, ...controls)] : []));
 }
 
-/** Offers the setting only with the route As before, where it always leads to the agents that the check has timed. */
 function drawSharingOffer() {
-  const offer = element("p", { className: "distorch-offer" }, "One image was faster on all GPUs together.");
-  if (readSetting(ROUTE)) {
-    offer.append(' To always run like that, choose "All together" in the menu Route.');
-    return offer;
-  }
-  const box = element("input", { type: "checkbox", checked: [SHARE_IMAGES, USE_OTHER_PCS].every(readSetting) });
-  box.onchange = async () => {
-    if (box.checked) await writeSetting(USE_OTHER_PCS, true);
-    await writeSetting(SHARE_IMAGES, box.checked);
-  };
-  offer.append(element("label", {}, box, " Also share single images"));
-  return offer;
+  const advice = 'To always run like that, choose "All together" in the menu Route.';
+  return element("p", { className: "distorch-offer" }, `One image was faster on all GPUs together. ${advice}`);
 }
 
 /** @param {Result} result */

@@ -9,11 +9,10 @@ import { app } from "../../scripts/app.js";
 export const USE_OTHER_PCS = "distorch.useOtherPCs";
 // This setting maps a GPU's key to the user's choice. A GPU without an entry keeps its default.
 export const GPU_CHOICES = "distorch.gpus";
-// This setting is "automatic", "here", "together" or a GPU's key. It is empty in a setup that is older than routes.
+// This setting is "automatic", "here", "together" or a GPU's key. An empty value means "automatic".
 export const ROUTE = "distorch.route";
 // This setting maps the file name of a diffusion model to such a choice, which overrides ROUTE.
 export const MODEL_ROUTES = "distorch.modelRoutes";
-export const ROUTE_OFFER_DISMISSED = "distorch.routeOfferDismissed";
 export const SHARE_IMAGES = "distorch.shareSingleImages";
 export const AUTOMATIC = "automatic";
 export const DIVIDE_VIDEOS = "distorch.divideVideos";
@@ -185,7 +184,7 @@ function listModelFiles(graph) {
 
 /** Returns whether other GPUs could begin before Run: after another model was chosen, or in Run (Instant). */
 function mayWorkAhead() {
-  if (readSetting(USE_OTHER_PCS) !== true || !readSetting(ROUTE)) return false;
+  if (readSetting(USE_OTHER_PCS) !== true) return false;
   const files = listModelFiles(app.rootGraph ?? app.graph).join("\n");
   const hasOtherFiles = files !== reportedFiles;
   reportedFiles = files;
@@ -235,14 +234,8 @@ app.registerExtension({
         "Your other GPUs, in this PC or in others, compute prompts of unchanged workflows. The distorch tab shows and changes each prompt's route. Their images can differ from ComfyUI's own by rounding.",
       onChange: followSwitch,
     },
-    { id: ROUTE, name: "Where prompts run", type: "hidden", defaultValue: "" },
+    { id: ROUTE, name: "Where prompts run", type: "hidden", defaultValue: AUTOMATIC },
     { id: MODEL_ROUTES, name: "Where the prompts of each model run", type: "hidden", defaultValue: {} },
-    {
-      id: ROUTE_OFFER_DISMISSED,
-      name: "The offer of automatic routes is dismissed",
-      type: "hidden",
-      defaultValue: false,
-    },
     { id: GPU_CHOICES, name: "GPUs that are switched on or off", type: "hidden", defaultValue: {} },
     { id: DECLINED_PACKS, name: "Node packs that were not allowed during setup", type: "hidden", defaultValue: "" },
     {
@@ -283,7 +276,7 @@ app.registerExtension({
       defaultValue: true,
       sortOrder: 0,
       tooltip:
-        "Your other NVIDIA GPUs compute with ComfyUI's own models and kernels, where their PC's ComfyUI computes the same. If this is off, distorch's agent computes there.",
+        "Your other GPUs compute queued prompts with ComfyUI's own models and kernels. If this is off, they take no queued prompts, and compute only split models, as with Run on and All together.",
     },
     {
       id: ALLOWED_PACKS,

@@ -11,7 +11,6 @@ import {
   expireReport,
   MODEL_ROUTES,
   ROUTE,
-  ROUTE_OFFER_DISMISSED,
   readSetting,
   readStoredSettings,
   SHARE_IMAGES,
@@ -27,8 +26,6 @@ import { mountSummary, SETTLE_MILLISECONDS } from "./view.js";
  * @typedef {(change: (stored: Settings) => Settings) => Promise<boolean>} Save
  */
 
-const OFFER =
-  "New: distorch can run each prompt on the GPUs that finish it first. Another GPU can change details of an image.";
 const VIDEO_QUESTION =
   "May GPUs that round differently compute one video together? That can be faster, and changes small details.";
 
@@ -39,7 +36,7 @@ const VIDEO_QUESTION =
  * @returns {Choice}
  */
 function findChoice(choices, value) {
-  const unlisted = { value: String(value), label: value ? "A GPU that is not connected" : "As before" };
+  const unlisted = { value: String(value), label: "A GPU that is not connected" };
   return choices.find((choice) => choice.value === value) ?? unlisted;
 }
 
@@ -77,8 +74,7 @@ function chooseForModel(stored, model, choice) {
  */
 export function chooseInMenu(stored, model, choice) {
   if (!model) return chooseForAll(choice);
-  // Without a general route, this setting would also move the single prompts of all other models.
-  const sharing = choice === AUTOMATIC && stored[ROUTE] ? { [SHARE_IMAGES]: true } : {};
+  const sharing = choice === AUTOMATIC ? { [SHARE_IMAGES]: true } : {};
   return { ...sharing, ...chooseForModel(stored, model, choice) };
 }
 
@@ -118,28 +114,19 @@ function mountMenu(save) {
   function update({ choice, choices, model: nextModel, is_for_model: isForModel }) {
     const isSameModel = nextModel === model;
     if (menu.matches(openSelector)) return;
-    otherModels.replaceChildren("Other models: ", isolated(findChoice(choices, readSetting(ROUTE)).label));
+    otherModels.replaceChildren("Other models: ", isolated(findChoice(choices, readSetting(ROUTE) || AUTOMATIC).label));
     otherModels.hidden = !isForModel;
     if (isSameModel && performance.now() < settledAt) return;
     const current = findChoice(choices, choice);
     showOptions(choices.includes(current) ? choices : [current, ...choices]);
     menu.value = choice;
-    // Without a choice, a tick has nothing to store. It waits for the menu.
-    box.checked = isForModel || (box.checked && isSameModel && !choice);
+    box.checked = isForModel;
     model = nextModel;
     scope.hidden = !model;
     scope.title = model;
     modelName.replaceChildren("Only for this model: ", isolated(model));
   }
   return { root, update };
-}
-
-/** @param {Save} save */
-function drawOffer(save) {
-  const accept = drawButton("Use Automatic", () => save(() => chooseForAll(AUTOMATIC)));
-  const dismiss = drawButton("Dismiss", () => save(() => ({ [ROUTE_OFFER_DISMISSED]: true })));
-  const actions = element("div", "distorch-actions", accept, dismiss);
-  return element("section", "distorch-route-offer", element("p", "distorch-soft", OFFER), actions);
 }
 
 /** @param {Save} save */
@@ -151,7 +138,7 @@ function drawVideoQuestion(save) {
 }
 
 /**
- * Returns the element with the route, the offer of Automatic, and the function that updates both. Null hides them.
+ * Returns the element with the route, and the function that updates it. Null hides it.
  * @param {() => unknown} refresh It reads the tab's content again.
  */
 export function mountRoute(refresh) {
@@ -160,7 +147,6 @@ export function mountRoute(refresh) {
   const warning = element("div", "");
   const failure = element("p", "distorch-warning");
   const menu = mountMenu(save);
-  const offer = drawOffer(save);
   const question = drawVideoQuestion(save);
   const root = element("section", "distorch-route", title, next.root, warning, menu.root, question, failure);
   const showWarning = redrawOnChange(warning, (/** @type {string} */ text) =>
@@ -193,7 +179,6 @@ export function mountRoute(refresh) {
   /** @param {Route | null} route */
   function update(route) {
     root.hidden = !route;
-    offer.hidden = !route?.is_offered || readSetting(ROUTE_OFFER_DISMISSED) === true;
     question.hidden = !route?.asks_about_videos;
     if (!route) return;
     // A new PC may have a file for whose absence ComfyUI has refused the open workflow.
@@ -205,7 +190,7 @@ export function mountRoute(refresh) {
     showWarning(route.warning);
     menu.update(route);
   }
-  return { root, offer, update };
+  return { root, update };
 }
 
 app.registerExtension({

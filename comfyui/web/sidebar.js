@@ -160,7 +160,7 @@ function mountView(tab, refresh) {
   const links = element("div", "distorch-links");
   const gpus = element("section", "distorch-overview", mainSwitch.root, alerts, rows.root);
   const prepareSection = element("section", "", prepareNext.root);
-  const main = element("div", "", gpus, route.root, gain.root, route.offer, prepareSection, check);
+  const main = element("div", "", gpus, route.root, gain.root, prepareSection, check);
   const showAlerts = redrawOnChange(alerts, drawItems);
   const showCheck = redrawOnChange(check, drawItems);
   const showLinks = redrawOnChange(links, (/** @type {View["links"]} */ buttons) => drawButtons(buttons, press));

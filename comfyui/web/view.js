@@ -16,8 +16,7 @@ import { drawButton, drawFix, element, isolated, pair, redrawOnChange } from "./
  * @typedef {RowDetails & { key: string, name: string, model: string, status: Status, is_on: boolean | null }} Row
  * @typedef {{ setting: string, label: string, is_on: boolean, hint: string }} Switch
  * @typedef {{ value: string, label: string }} Choice
- * @typedef {{ is_offered: boolean, asks_about_videos: boolean }} Offers
- * @typedef {Offers & { choice: string, choices: Choice[], model: string, is_for_model: boolean }} Menu
+ * @typedef {{ choice: string, choices: Choice[], model: string, is_for_model: boolean, asks_about_videos: boolean }} Menu
  * @typedef {{ title: string, headline: string, comparison?: string[], times: Bar[], details: string[] }} Summary
  * @typedef {Menu & Summary & { is_preview: boolean, place: string, reason: string, warning: string }} Route
  * @typedef {Summary & { text: string, is_queue: boolean }} Gain

@@ -47,7 +47,6 @@ class Describer:
     """Turns values into nested lists of scalars, and collects their code. Its methods raise NoKey."""
 
     def __init__(self, find_history: Callable[[Any], History | None], digests: RecentDigests) -> None:
-        self.data: list[str] = []  # The digests of the tensors that are no part of a model.
         self.functions: dict[Any, None] = {}
         self.classes: dict[type, str] = {}  # The text that stands for each class in a description.
         self.models: dict[torch.nn.Module, History] = {}
@@ -116,10 +115,7 @@ class Describer:
                 forget = functools.partial(_forget, known, id(tensor))
                 known[id(tensor)] = (weakref.ref(tensor, forget), digest_tensor(tensor))
             return known[id(tensor)][1]
-        digest = self._digests.compute(tensor)
-        if not self._model_depth:
-            self.data.append(digest)
-        return digest
+        return self._digests.compute(tensor)
 
     def _describe_function(self, function: types.FunctionType) -> Any:
         if kernel := speed.override_name(function) or speed.kernel_name(function):

@@ -5,12 +5,12 @@
 
 from __future__ import annotations
 
+import hashlib
 from typing import NamedTuple
 
 import torch
 
 from ... import wire
-from ...forwards import forward_cache
 from ...lru import LRU
 
 MIN_COPY_BYTES = 1 << 20
@@ -19,7 +19,12 @@ MAX_TOTAL_BYTES = 128 << 20
 
 
 def digest_tensor(tensor: torch.Tensor) -> str:
-    return forward_cache.digest([], {"": tensor})
+    """Returns the SHA-256 of a tensor's dtype, shape and content."""
+    tensors = {"": tensor}
+    sha256 = hashlib.sha256(wire.encode_header(tensors, {})[0])
+    for chunk in wire.iterate_data(tensors):
+        sha256.update(chunk)
+    return sha256.hexdigest()
 
 
 class _Copy(NamedTuple):

@@ -32,7 +32,6 @@ MAX_SEARCHES = 32  # The size of the cache of reachability searches.
 
 
 class Key(NamedTuple):
-    data: str  # The digest of the input tensors. If it differs, a replay of single forwards would miss too.
     whole: str  # The digest of all arguments, including the models.
     surroundings: Description = ("", "")  # The reachable code and constants, which the digests do not cover.
 
@@ -61,8 +60,7 @@ class Keys:
         """Returns a call's key, or raises NoKey. It omits the values of ROUNDED_ARGUMENTS."""
         describer = Describer(self.tracker.find_history, self.digests)
         described, surroundings = self._describe(call, describer)
-        data = [describer.data, _outline_inputs(call) if call.method == SAMPLING else None]
-        return Key(digest_description(data), digest_description(described), surroundings)
+        return Key(digest_description(described), surroundings)
 
     def _describe(self, call: Call, describer: Describer) -> tuple[list[Any], Description]:
         try:
@@ -120,12 +118,6 @@ def _list_arguments(call: Call) -> list[Any]:
 
 def _outline(value: Any) -> list[Any]:
     return [[part.dtype, part.shape] for part in list_parts(value)]
-
-
-def _outline_inputs(call: Call) -> list[Any]:
-    """Stands for a sampling's noise and latent in the digest of its data."""
-    arguments = bind(call).arguments
-    return [arguments.get("seed"), _outline(arguments["noise"]), _outline(arguments["latent_image"])]
 
 
 def _list_sampling_arguments(call: Call) -> list[Any]:

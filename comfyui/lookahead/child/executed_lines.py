@@ -17,7 +17,7 @@ from ..driver.planning import functions, sources
 from ..driver.planning.functions import Executed
 from ..variables import tracing
 from ..variables.accesses import COMPILED_MARK
-from .forward_watch import MustStay
+from .must_stay import MustStay
 
 # These schedule nodes and move weights. Their lines depend on what is loaded already, and not on the prompt.
 IGNORED_FILES = (

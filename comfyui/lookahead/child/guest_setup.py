@@ -43,7 +43,7 @@ def build(offer_path: str, host: Mapping[str, Any], work_folder: str) -> dict[st
     setup["kernel_cache"] = host["kernel_cache"] if setup["allows_all_nodes"] else ""
     if setup["kernel_cache"]:
         os.environ.pop("TORCH_DISABLE_NATIVE_JIT", None)
-    setup.update(scratch=host["scratch"], gpu_uuid=uuid, is_direct=True)
+    setup.update(scratch=host["scratch"], gpu_uuid=uuid, owns_gpu=True)
     return setup
 
 

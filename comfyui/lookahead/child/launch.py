@@ -36,8 +36,8 @@ CHILD_FLAGS = {
     "quick_test_for_ci": False,
     "extra_model_paths_config": None,  # the parent sends its folders
 }
-# These apply on ComfyUI's GPU. Dynamic VRAM allocates outside PyTorch, where the child's memory cap does not apply.
-CAPPED_FLAGS = {"enable_dynamic_vram": False, "disable_dynamic_vram": True}
+# These keep the child that prepares a guest's data off ComfyUI's GPU.
+CPU_FLAGS = {"cpu": True, "enable_dynamic_vram": False, "disable_dynamic_vram": True}
 GPU_MODULES = ("torch.cuda", "comfy.model_management")  # the second one opens the GPU while it is imported
 
 
@@ -55,8 +55,8 @@ def start_comfyui(setup: dict[str, Any], work_folder: str, loop: asyncio.Abstrac
     flags = vars(cli_args.args)
     flags.update(setup["flags"])
     flags.update(CHILD_FLAGS)
-    if not setup["is_direct"]:
-        flags.update(CAPPED_FLAGS)
+    if not setup["owns_gpu"]:
+        flags.update(CPU_FLAGS)
     if setup["fast"] is not None:
         flags["fast"] = set(cli_args.parser.parse_args(["--fast", *setup["fast"]]).fast)
     flags.update(front_end_root=work_folder, temp_directory=work_folder)  # the start-up empties the temporary folder

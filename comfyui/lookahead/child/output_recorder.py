@@ -10,7 +10,7 @@ import dataclasses
 import functools
 import itertools
 import uuid
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any
 
 import nodes
@@ -32,19 +32,23 @@ from ..driver.job_data.readiness_job import TestKernels
 from ..outputs import description, lineage, results, shown, tracer
 from ..outputs.lineage import Traced
 from ..protocol import guest, messages
-from ..variables import usage
 from ..variables.watch import Observation, VariableWatch
 from . import result_parts, row_server
 from .direct_calls import DirectCalls, TiledFallback, check_finite, describe_traced_options
 from .executed_lines import ExecutedLines
-from .forward_watch import Compute, ForwardWatch, MustStay
 from .fresh_cache import Entry, FreshCache, describe_objects, describe_outputs
 from .fresh_models import FreshModels, WeightSamples
+from .must_stay import MustStay
 from .node_watch import Activity, NodeWatch
-from .pipe_client import Withheld
 from .result_parts import Report, send_in_parts
 from .step_sender import StepSender
 from .weight_watch import WeightWatch
+
+Compute = Callable[[], Awaitable[Any]]  # It is ComfyUI's get_output_data for one node.
+
+
+class Withheld(Exception):
+    """Ends a node whose outputs the job does not need, because ComfyUI will run it itself."""
 
 
 @dataclasses.dataclass
@@ -70,8 +74,6 @@ class _Run:
     shown_values: shown.Shown = dataclasses.field(default_factory=dict)
     last_step: list[Any] = dataclasses.field(default_factory=list)
     first_steps: first_steps.FirstSteps | None = None
-    calls: list[str] | None = None  # The names of its model calls' results, if it sends those. See _sends_calls.
-    call_obstacle: str = ""  # Why one of those has no result. It completes "because of".
 
 
 class OutputRecorder:
@@ -82,19 +84,15 @@ class OutputRecorder:
         node_tracer: tracer.Tracer,
         watch: NodeWatch,
         variables: VariableWatch,
-        direct: DirectCalls | None,
+        direct: DirectCalls,
         report: Report,
         defer: Report | None,
         exchange_rows: Callable[[int, bytes], bytes],
     ) -> None:
-        """direct is None in a child whose models are on the cluster.
-
-        defer is set in a guest. It sends the results of sampled nodes in the background.
-        """
+        """defer is set in a guest. It sends the results of sampled nodes in the background."""
         self.entries = FreshCache(node_tracer.call_keys.digests.compute)
         self.models = FreshModels()
         self.watch = watch
-        self.forwards = ForwardWatch(report)
         self.steps = StepSender(report)
         self._variables = variables
         self._tracer = node_tracer
@@ -111,7 +109,6 @@ class OutputRecorder:
         self._forwardable: dict[graph.Link, lineage.Key] = {}  # The data that this job's sampled nodes have sent.
         self._adopted: set[str] = set()  # The nodes whose results this job has sent.
         self._stored: list[Entry] = []  # Those whose results this job has sent for later jobs too.
-        self._known_code: set[str] = set()  # The digest of each set of replaced functions that this child has had.
         self._sent_bytes = 0  # In this job.
         self._is_seeded = False  # A node of this job has seeded PyTorch's generators.
 
@@ -131,7 +128,6 @@ class OutputRecorder:
         self._stored = []
         self._sent_bytes = 0
         self._is_seeded = False
-        self._known_code.add(self._tracer.code.digest())
         results.seed_generators()
         cached = self.entries.begin_job(job["prompt"], cache, job["adoptable"] or ())
         for node, entry in cached.items():
@@ -157,13 +153,7 @@ class OutputRecorder:
         return [each for each in self.entries.list_equal(node) if each not in self._adopted]
 
     async def run_node(self, node: str, instance: Any, inputs: Inputs, compute: Compute) -> Any:
-        """Returns the result of compute. In a direct child, it raises MustStay."""
-        record = functools.partial(self._record, node, instance, inputs)
-        if self._direct is not None:
-            return await record(compute)
-        return await self.forwards.run_node(self._job, node, record, compute, lambda: node in self._adopted)
-
-    async def _record(self, node: str, instance: Any, inputs: Inputs, compute: Compute) -> Any:
+        """Returns the result of compute. It raises MustStay or Withheld."""
         cls = tracking.find_class(instance)
         modules = [value for value in tracer.list_objects(inputs) if isinstance(value, torch.nn.Module)]
         has_model = bool(modules)
@@ -196,8 +186,6 @@ class OutputRecorder:
             may_have_written = weights is None or weights.may_have_written
             if is_receiver and (may_have_written or not self._has_only_patched(run, modules, returned)):
                 self.models.note_receiver(node)
-        if run.call_obstacle:
-            raise _make_key_error(run.call_obstacle)
         if run.activity.denied:
             raise MustStay(f"{run.activity.denied}, which only ComfyUI may do")
         unsent = min(self.watch.missing, default="") if self._job["serves_rows"] else ""  # Rows have no such field.
@@ -215,9 +203,7 @@ class OutputRecorder:
                 made.has_used_gpu = run.activity.has_used_gpu
                 if made.has_pack_code and not has_model:
                     self.models.require_class(name)
-            if run.calls is not None:
-                self._adopt_calls(run, entry, returned[0])
-            elif self._may_adopt(run, returned[0], returned[1]):
+            if self._may_adopt(run, returned[0], returned[1]):
                 self._note_state(run, state)
                 if self._may_keep_objects(run) or any(map(values.is_data, self._list_connected(node, returned[0]))):
                     self._adopt(run, entry, returned[0], generators)
@@ -226,27 +212,11 @@ class OutputRecorder:
 
     def _begin_adoptable(self, run: _Run, cls: Any) -> None:
         code = self._tracer.code.describe()
-        if self._sends_calls(run):
-            run.calls = []
-            run.conditions = {"key": [], "forwarded": {}, "changes": {}, "code": code}
-        else:
-            try:
-                run.conditions = self._read_conditions(run.node, cls, _with_proxies(run.inputs), code)
-            except NoKey as error:
-                raise _make_key_error(str(error)) from None
+        try:
+            run.conditions = self._read_conditions(run.node, cls, _with_proxies(run.inputs), code)
+        except NoKey as error:
+            raise MustStay(f"cannot be compared with ComfyUI's, because of {error}") from None
         self._send_conditions(run.node, run.conditions)
-
-    def _sends_calls(self, run: _Run) -> bool:
-        """Returns whether ComfyUI runs a node itself, and takes only the results of its model calls.
-
-        If the packs of the two processes have replaced other functions, only ComfyUI can run its own replacements.
-        A workflow's own nodes make theirs in both processes, but at different times.
-        """
-        has_proxy = run.is_forced or any(map(_has_proxy, run.inputs.values()))
-        if self._job["code"] not in self._known_code:
-            self._known_code.add(self._tracer.code.digest())
-        has_other_code = not self._has_own_files and self._job["code"] not in self._known_code
-        return not run.has_pack_code and not has_proxy and has_other_code
 
     def _has_only_patched(self, run: _Run, modules: list[torch.nn.Module], returned: Any) -> bool:
         """Returns whether a pack's node has computed nothing, changed no model, and made no code, as a LoRA loader."""
@@ -292,7 +262,7 @@ class OutputRecorder:
     async def _compute(self, run: _Run, compute: Compute) -> Any:
         job = self._job
         guard: contextlib.AbstractContextManager[Any] = contextlib.nullcontext()
-        if self._direct is not None and run.conditions is not None:
+        if run.conditions is not None:
             has_same_gpu = job["gpu_model"] == memory.identify_gpu_model() != ""
             guard = self._direct.running(has_same_noise=has_same_gpu or self._has_own_files)
         may_name_paths = run.conditions is not None and not self._is_guest  # Another PC cannot name this one's files.
@@ -304,9 +274,7 @@ class OutputRecorder:
             with watching as run.activity, guard:
                 handling = call_cache.handling(lambda call: self._run_call(run, call))
                 with run.lines.recording(), native_calls, handling, self._watch_variables(run) as run.variables:
-                    returned = await compute()
-                run.activity.has_used_gpu |= self.forwards.last_request is not None
-                return returned
+                    return await compute()
         except TiledFallback as error:
             if run.node not in job["final"] or run.node in job["returned"]:
                 raise
@@ -314,7 +282,7 @@ class OutputRecorder:
             raise Withheld from None
 
     def _watch_variables(self, run: _Run) -> contextlib.AbstractContextManager[Observation]:
-        if run.conditions is None or run.calls is not None or self._has_own_files:
+        if run.conditions is None or self._has_own_files:
             return contextlib.nullcontext(Observation())
         inputs = [each for listed in run.inputs.values() for each in listed]
         activity = run.activity
@@ -324,45 +292,23 @@ class OutputRecorder:
         job = self._job
         run.activity.has_used_gpu = True
         is_sampling = call.method == keys.SAMPLING
-        calling: contextlib.AbstractContextManager[Any] = contextlib.nullcontext()
-        if self._direct is not None:
-            traced_options = describe_traced_options(call.args[0]) if is_sampling else ""
-            if is_sampling and job["serves_rows"]:
-                with self._direct.running(call.method, traced_options) as check:
-                    exchange = functools.partial(self._exchange_rows, job["id"])
-                    row_server.serve(call, self._keys.compute(call), exchange, check, self._variables, job["warms_up"])
-            calling = self._direct.calling(call.method, traced_options)
+        traced_options = describe_traced_options(call.args[0]) if is_sampling else ""
+        if is_sampling and job["serves_rows"]:
+            with self._direct.running(call.method, traced_options) as check:
+                exchange = functools.partial(self._exchange_rows, job["id"])
+                row_server.serve(call, self._keys.compute(call), exchange, check, self._variables, job["warms_up"])
+        calling = self._direct.calling(call.method, traced_options)
         with self.steps.sending(job["id"], run.node) as send_step, calling:
             if is_sampling and job["tries_steps"]:
                 value, steps = first_steps.try_twice(call, None if run.first_steps else run.lines.note_compared)
                 run.first_steps = run.first_steps or steps
                 return value
-            if run.calls is not None:
-                return self._send_call(run, call, send_step)
 
             def keep_step(step: Sequence[Any]) -> None:
                 run.last_step = [*step[:2], *step[3:4]]
                 send_step(step)
 
             return (call_results.follow_steps(call, keep_step) if is_sampling else call).run()
-
-    def _send_call(self, run: _Run, call: Call, send_step: call_results.OnStep) -> Any:
-        """Runs a call, and sends its result before the node can write into it."""
-        assert run.calls is not None
-        try:
-            key = self._keys.compute(call)
-        except NoKey as error:
-            if self._direct is not None:
-                raise _make_key_error(str(error)) from None
-            run.call_obstacle = str(error)
-            return call.run()
-        value, result = call_results.capture(call, key, send_step)
-        if self._direct is not None:
-            check_finite(result["value"])
-        run.call_obstacle = run.call_obstacle or call_results.find_obstacle(self._keys, call, result)
-        if not run.call_obstacle:
-            run.calls.append(self._send_value(run.node, result, is_reusable=run.node not in self._job["sampled"]))
-        return value
 
     @contextlib.contextmanager
     def _checking_models(self, run: _Run) -> Iterator[None]:
@@ -474,13 +420,10 @@ class OutputRecorder:
             "leaves_state": run.leaves_state,
             "last_step": run.last_step if values.is_data(run.last_step) else [],
             "first_steps": run.first_steps,
-            "calls": [],
-            "report": self.forwards.describe_sampling(),
         }
         self._check_size(result)
         if is_sampled:
-            if self._direct is not None:
-                check_finite(data)
+            check_finite(data)
             sockets = (socket for socket, listed in enumerate(data) if listed is not None)
             self._forwardable.update({(run.node, socket): run.conditions["key"] for socket in sockets})
         later: results.Result = result if run.activity.has_seeded else {**result, "generators_after": {}}
@@ -491,29 +434,6 @@ class OutputRecorder:
             is_stored = is_reusable and values.count_bytes(result) <= result_parts.MAX_WHOLE_BYTES
             self._keep(entry, run.conditions, later, outputs, name if is_stored else "")
 
-    def _adopt_calls(self, run: _Run, entry: Entry, outputs: Outputs) -> None:
-        """A costly node without a model call has an empty result, from which ComfyUI learns the cause of its miss."""
-        assert run.conditions is not None and run.calls is not None
-        if not run.activity.is_costly:
-            return
-        result: results.Result = {
-            "outputs": [],
-            "shown": {},
-            "is_repeated": True,
-            "files": {},
-            "variables": usage.make_empty(),
-            "generators_before": {},
-            "generators_after": {},
-            "leaves_state": False,
-            "last_step": [],
-            "first_steps": None,
-            "calls": run.calls,
-            "report": self.forwards.describe_sampling(),
-        }
-        self._send_result(run.node, result)
-        if run.node not in self._job["sampled"]:
-            self._keep(entry, run.conditions, result, outputs, "")
-
     def _keep(
         self, entry: Entry, conditions: results.Conditions, result: results.Result, outputs: Outputs, stored_name: str
     ) -> None:
@@ -522,7 +442,7 @@ class OutputRecorder:
         entry.result = result
         entry.stored_name = stored_name
         entry.data = describe_outputs(outputs, self._keys.digests.compute)
-        if stored_name or result["calls"]:
+        if stored_name:
             self._stored.append(entry)
 
     def _check_size(self, result: results.Result) -> None:
@@ -608,7 +528,3 @@ def _describe_inputs(inputs: Inputs) -> tuple[str, str]:
     """Returns the state of the objects that ComfyUI has too, and the state of the others."""
     in_both = describe_objects(itertools.filterfalse(_has_proxy, inputs.values()))
     return in_both, describe_objects(filter(_has_proxy, inputs.values()))
-
-
-def _make_key_error(cause: str) -> MustStay:
-    return MustStay(f"cannot be compared with ComfyUI's, because of {cause}")

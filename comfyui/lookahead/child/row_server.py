@@ -16,7 +16,7 @@ from ..calls import keys, results, steps
 from ..protocol import payload
 from ..variables.watch import VariableWatch
 from .direct_calls import check_finite
-from .forward_watch import MustStay
+from .must_stay import MustStay
 
 
 def serve(

@@ -7,11 +7,10 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from typing import Any, NoReturn
+from typing import Any
 
 import comfy.model_management
 import folder_paths
-import torch
 
 from ..driver.hardware import memory
 
@@ -62,37 +61,3 @@ class Preload:
                 while file.readinto(buffer):
                     comfy.model_management.throw_exception_if_processing_interrupted()
         return ()
-
-
-class AbsentEncoderLoader:
-    """Replaces the loader of a text encoder that stays in ComfyUI."""
-
-    RETURN_TYPES = ("CLIP",)
-    FUNCTION = "load"
-
-    @classmethod
-    def INPUT_TYPES(cls) -> dict[str, Any]:
-        return {"required": {"loader": ("STRING", {})}}
-
-    def load(self, loader: str) -> tuple[AbsentEncoder]:
-        return (AbsentEncoder(loader),)
-
-
-class AbsentEncoder:
-    """A CLIP without layers. It accepts LoRAs, so that any loader of LoRAs can build its MODEL."""
-
-    def __init__(self, loader: str) -> None:
-        self.cond_stage_model = torch.nn.Identity()
-        self.patcher = self
-        self._loader = loader
-
-    def clone(self, *args: Any, **kwargs: Any) -> AbsentEncoder:
-        return self
-
-    def add_patches(self, *args: Any, **kwargs: Any) -> list[str]:
-        return []
-
-    clip_layer = set_attachments = set_tokenizer_option = add_patches
-
-    def __getattr__(self, name: str) -> NoReturn:
-        raise AttributeError(f"it needs the text encoder that {vars(self).get('_loader')} loads in ComfyUI")

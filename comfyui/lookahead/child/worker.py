@@ -23,17 +23,14 @@ import folder_paths
 import nodes
 
 from ... import boundary, sharing
-from ...endpoint import state as endpoint_state
-from ...forwards import replicas
-from ...forwards import state as forwards_state
 from ...host import file_stamps, running_prompt, values
 from ...prompts import graph, plan
 from .. import state as lookahead_state
 from ..calls import interception
 from ..core.retries import failures
-from ..driver.hardware import memory, survey
+from ..driver.hardware import memory
 from ..driver.job_data import readiness_job, weight_copies
-from ..driver.planning import files, remote_loras, sources
+from ..driver.planning import files, sources
 from ..driver.processes import job_errors
 from ..executor import adapter, user_prompt
 from ..outputs.tracer import Tracer
@@ -41,14 +38,14 @@ from ..protocol import messages, payload
 from ..variables.watch import VariableWatch
 from . import guest_defaults, own_gpu, stand_ins
 from .direct_calls import DirectCalls
-from .forward_watch import MustStay
 from .fp16_accumulation import Fp16Accumulation
 from .guest_gate import Gate
 from .kernel_check import KernelCheck
+from .must_stay import MustStay
 from .node_watch import NodeWatch
 from .noise import NoiseSupply
-from .output_recorder import OutputRecorder
-from .pipe_client import Naming, PipeClient, Questions
+from .output_recorder import OutputRecorder, Withheld
+from .questions import Questions
 from .result_parts import send_in_parts
 from .start_ups import StartUps
 
@@ -78,11 +75,10 @@ class Worker:
         """
         self._job_thread = job_thread
         self._tuning = tuning
-        self._is_direct = setup["is_direct"]
         self._pinned_limit = memory.PinnedLimit()
         self._copy_limit = weight_copies.CopyLimit()
         self._accumulation = Fp16Accumulation()
-        self._kernel_check = KernelCheck(self.report, self._is_direct)
+        self._kernel_check = KernelCheck(self.report, setup["owns_gpu"])
         self._sender = sender
         self._take_denial = take_denial
         self._job: messages.JobRequest  # the running one, or the last one
@@ -93,13 +89,8 @@ class Worker:
         self._stepped_node = ""  # the latest one of this job that has reported a step
         self._failed_node = ""
         self._failure: messages.JobFailure | None = None
-        self._gpu_bytes = 0  # the cap of this job so far
         self._cancelled = 0  # the id of the latest job that the parent has cancelled
-        self._has_listed_parts = False  # in this job
         self._questions = Questions(self.report)
-        self._client = None if self._is_direct else PipeClient(setup["certificate"], self._questions)
-        endpoint_state.cluster.fixed_client = self._client
-        endpoint_state.list_excluded_gpus = list  # ComfyUI's relay leaves them out.
         allows_all_nodes = setup.get("allows_all_nodes") is True
         self._gate = Gate(self._send_control, job_thread, allows_all_nodes) if job_thread else None
         known_classes = set(nodes.NODE_CLASS_MAPPINGS)
@@ -109,19 +100,16 @@ class Worker:
         self._executor = adapter.create_executor(self._server)
         nodes.NODE_CLASS_MAPPINGS[plan.INPUT_NODE] = stand_ins.make_input_node(lambda digest: self._inputs[digest])
         nodes.NODE_CLASS_MAPPINGS[plan.PRELOAD_NODE] = stand_ins.Preload
-        nodes.NODE_CLASS_MAPPINGS[plan.ABSENT_ENCODER_NODE] = stand_ins.AbsentEncoderLoader
         nodes.NODE_CLASS_MAPPINGS.update(lookahead_state.make_check_nodes(self._report_check))
         nodes.NODE_CLASS_MAPPINGS.update(readiness_job.NODE_CLASSES)
-        if self._is_direct:
+        if setup["owns_gpu"]:
             own_gpu.install()
-        else:
-            remote_loras.install(is_child=True)
         if self._gate is not None:
             guest_defaults.install(self._gate.read_defaults)
         identify_files = self._gate.identify_files if self._gate else files.identify
         call_keys = interception.install(identify_files)
         is_on_cpu = comfy.model_management.get_torch_device().type == "cpu"
-        direct = DirectCalls(NoiseSupply(self._questions.draw, is_on_cpu), take_denial) if self._is_direct else None
+        direct = DirectCalls(NoiseSupply(self._questions.draw, is_on_cpu), take_denial)
         self._own_classes = frozenset(nodes.NODE_CLASS_MAPPINGS) - known_classes
         defer = self._sender.defer if self._gate else None
         tracer = Tracer(identify_files, lambda: self._job["prompt"], call_keys)
@@ -134,33 +122,27 @@ class Worker:
         )
         self._recorder = OutputRecorder(tracer, watch, variables, direct, self.report, defer, self._exchange_rows)
         self._active_recorder: OutputRecorder | None = None  # It is set if the job's nodes are observed.
-        forwards_state.forward_cache.handler = naming = Naming(self._recorder.forwards.note_forward)
-        sharing.Sharing.is_enabled = False
-        self._wrap_nodes(naming)
+        self._wrap_nodes()
         user_prompt.install()
         self._redirect_saving()
         comfy.utils.set_progress_bar_enabled(False)
         comfy.utils.set_progress_bar_global_hook(self._on_progress)
         logging.disable(logging.INFO)  # the parent keeps only the last lines
 
-    def _wrap_nodes(self, naming: Naming) -> None:
-        """Sets each node's memory cap, records its result, shortens the final nodes, and keeps a failure's cause."""
+    def _wrap_nodes(self) -> None:
+        """Records each node's result, and keeps a failure's cause."""
         original = execution.get_output_data
 
         async def get_output_data(
             prompt_id: str, unique_id: str, obj: Any, input_data_all: Any, *args: Any, **kwargs: Any
         ) -> Any:
-            name = self._job["final"].get(unique_id)
             result: Any = ([], {}, False, False)  # A final node may end early.
-            self._raise_cap(memory.count_gpu_bytes(self._job["own_model_bytes"], input_data_all))
             try:
-                final = naming.running_final_node(name, input_data_all) if name else contextlib.nullcontext()
                 compute = functools.partial(original, prompt_id, unique_id, obj, input_data_all, *args, **kwargs)
                 if self._active_recorder is None:
-                    with final:
-                        result = await compute()
+                    result = await compute()
                 else:
-                    with final:
+                    with contextlib.suppress(Withheld):
                         result = await self._active_recorder.run_node(unique_id, obj, input_data_all, compute)
                     if self._stepped_node != unique_id:  # A node without a progress bar counts as one step.
                         self._on_progress(1, 1, None)
@@ -178,13 +160,6 @@ class Worker:
             return result
 
         execution.get_output_data = get_output_data
-
-    def _raise_cap(self, gpu_bytes: int) -> None:
-        """Also tells the parent, which reserves that memory in ComfyUI. A direct child has its whole GPU."""
-        if gpu_bytes > self._gpu_bytes and not self._is_direct:
-            self._gpu_bytes = gpu_bytes
-            memory.limit_own_gpu_memory(gpu_bytes)
-            self.report({"type": "memory", "id": self._job_id, "gpu_bytes": gpu_bytes})
 
     def _name_node(self, node: str) -> str:
         original = self._job["original"]
@@ -263,13 +238,9 @@ class Worker:
         self._job = job
         self._job_id = job["id"]
         self._epoch = job["epoch"]
-        if self._client is not None:
-            self._client.job_id = job["id"]
         self._node = ""
         self._stepped_node = ""
         self._failure = None
-        self._gpu_bytes = 0
-        self._has_listed_parts = False
         self._run(job, inputs)
         if self._failure is not None and recorder is not None:
             recorder.fail_job()
@@ -302,10 +273,9 @@ class Worker:
         """Does what ComfyUI does for POST /free."""
         self._executor.reset()
         self._recorder.forget()
-        if self._is_direct:
-            comfy.model_management.free_memory(sharing.ALL, comfy.model_management.get_torch_device())
-            gc.collect()
-            comfy.model_management.soft_empty_cache()
+        comfy.model_management.free_memory(sharing.ALL, comfy.model_management.get_torch_device())
+        gc.collect()
+        comfy.model_management.soft_empty_cache()
 
     def report(self, message: messages.FromChild | messages.GuestReady, data: bytes = b"") -> None:
         self._sender.send(message, data)
@@ -354,11 +324,9 @@ class Worker:
         if missing := [node for node, value in prompt.items() if value["class_type"] not in nodes.NODE_CLASS_MAPPINGS]:
             self._refuse(missing[0], "does not exist in the child process")
             return
-        self._raise_cap(job["gpu_bytes"])
         self._start_ups.run((value["class_type"] for value in prompt.values()), lambda: self._cancelled == job["id"])
         self._take_denial()  # A start-up's side effects have happened in ComfyUI.
-        replicas.bind(job["replica"], strict=True, parts=True)
-        # The run's label on the dashboard needs this entry.
+        # Node packs read the running prompt here.
         self._server.prompt_queue.currently_running = {0: (0, name, job["original"])}
         extra_data = {**job["extra_data"], "client_id": "child", "preview_method": "none"}
         call = adapter.Execution(self._executor, prompt.original, name, extra_data, job["targets"])
@@ -398,7 +366,7 @@ class Worker:
         return {"type": "end", "id": self._job_id, "failure": self._failure, "finished": finished, "failed_node": node}
 
     def _clean_up(self) -> None:
-        """Drops the samplers' outputs. If a later job found them in the cache, it would make no forwards."""
+        """Drops the samplers' outputs. If a later job found them in the cache, it would not sample."""
         cache = self._executor.caches.outputs
         failed_nodes = [self._failed_node] if self._failure else []
         for node in (*self._job["sampled"], *failed_nodes) if self._node else ():
@@ -426,13 +394,6 @@ class Worker:
 
     def _on_progress(self, value: float, total: float, preview: Any, node_id: str | None = None, **_: Any) -> None:
         comfy.model_management.throw_exception_if_processing_interrupted()
-        # The binding applies only to the replicas that this process knows.
-        if not self._has_listed_parts and self._job["replica"]:
-            self._has_listed_parts = True
-            for target in survey.find_parts(self._job["prompt"], self._executor.caches.outputs):
-                threading.Thread(
-                    target=replicas.list_replicas, args=(target,), kwargs={"refresh": True}, daemon=True
-                ).start()
         self._report_usage(is_working=True)
         self._stepped_node = self._node
         self.report({"type": "progress", "id": self._job_id, "node": self._node, "value": value, "total": total})

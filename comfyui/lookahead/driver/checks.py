@@ -43,10 +43,10 @@ class Checks(Protocol):
     def list_excluded(self, gpus: Sequence[GPU]) -> tuple[str, ...]:
         """Returns the names of the GPUs that have failed a check."""
 
-    def list_due(self, household: Household, files: frozenset[str], direct_gpus: Collection[str]) -> list[Check]:
+    def list_due(self, household: Household, files: frozenset[str], with_workers: Collection[str]) -> list[Check]:
         """Returns the checks that are still to be made. files is Plan.files of the latest prompt.
 
-        direct_gpus are those on which a direct child would make the check, instead of the agent.
+        with_workers has the names of the GPUs that can have a worker. Only those are checked.
         """
 
     def complete_request(self, job: Job, request: JobRequest) -> tuple[JobRequest, Payloads] | None:

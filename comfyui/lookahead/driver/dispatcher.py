@@ -11,7 +11,7 @@ One lock guards the core. It is held only during a step or a query, which do no 
     the thread of the requests   prepares jobs, and makes the other slow requests to the cluster (effects.py)
     the thread of the estimates  asks the coordinator for its forecasts (effects.py)
     the thread of the cleanup    deletes answers, stores the times and frees GPUs (effects.py)
-    each child's threads         report its messages, and the answers to its forwards (children.py)
+    each child's threads         report its messages, and store its results (children.py)
     the smoke test's threads     wait for a readiness job, and for an idle ComfyUI (executor/smoke_test.py)
     ComfyUI's web server         reads the tab, from a worker thread
 """

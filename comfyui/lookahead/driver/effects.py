@@ -10,12 +10,11 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol
+from typing import Any
 
-from ...endpoint import demo_model, unload
+from ...endpoint import unload
 from ...endpoint import state as endpoint_state
 from ...errors import ClusterError
-from ...forwards import replicas
 from ..core import actions, events
 from ..core.gpus import GPU
 from ..core.timing.estimates import Estimates
@@ -39,14 +38,6 @@ FREE_SECONDS = 10.0
 POLL_SECONDS = 0.02  # Between two questions while a child releases its models.
 
 
-class Forwards(Protocol):
-    """The requests that the running prompt makes to one GPU."""
-
-    gpu: str
-
-    def fail(self, reason: str) -> None: ...
-
-
 class Effects:
     def __init__(
         self,
@@ -59,7 +50,6 @@ class Effects:
     ) -> None:
         """read_gpus asks the cluster. queue is ComfyUI's PromptQueue."""
         self.jobs: dict[int, JobData] = {}  # By id. Only the thread of the actions changes it.
-        self.forwards: Forwards | None = None  # ComfyUI's execution thread sets it.
         # It gets each new readiness job, and returns whether it takes over the job's results.
         self.accompany_readiness: Callable[[JobData], bool] = lambda _: False
         self.needs_readiness_job = False  # See events.Tick.
@@ -89,13 +79,7 @@ class Effects:
 
     def submit(self, action: actions.Action) -> None:
         """Does no I/O, so that the caller can keep the actions in order by holding its lock."""
-        if isinstance(action, actions.Bind):
-            replicas.bind(action.gpu, parts=bool(action.gpu))
-        elif isinstance(action, actions.ExpectQueue):
-            demand = action.demand
-            wanted = replicas.Demand(demand.prompts, demand.forwards, not demand.has_one_class) if demand else None
-            replicas.expect_queue(wanted, has_queue=action.has_queue)
-        elif isinstance(action, actions.ReadEstimates):
+        if isinstance(action, actions.ReadEstimates):
             self._estimates.submit(functools.partial(self._read_estimates, action))
         else:
             self._actions.submit(functools.partial(self._carry_out, action))
@@ -159,14 +143,8 @@ class Effects:
                 if not data.is_lent:
                     data.answers.discard()
                     self._cleanup.submit(data.answers.close)
-        elif isinstance(action, actions.FailForwards):
-            if (forwards := self.forwards) is not None and forwards.gpu == action.gpu:
-                forwards.fail(action.reason)
-        elif isinstance(action, actions.ReserveMemory):
-            self.budget.reserve(action.starting_children, action.children, action.job_bytes)
-            self.budget.share_pinned_ram(action.direct_children)
-        elif isinstance(action, actions.EvictWeights):
-            memory.ask_for_space(self._queue)
+        elif isinstance(action, actions.SharePinnedRAM):
+            self.budget.share_pinned_ram(action.children)
         elif isinstance(action, actions.FreeCluster):
             unload.start_freeing(self._queue, endpoint_state.cluster.free, dict(action.flags))
         elif isinstance(action, actions.FreeGPU):
@@ -175,14 +153,8 @@ class Effects:
             self._cleanup.submit(functools.partial(stored_times.write, action.times))
         elif isinstance(action, actions.SaveOrigins):
             self._cleanup.submit(functools.partial(stored_origins.write, action.origins))
-        else:  # The next job's preparation must come after these.
-            self._requests.submit(functools.partial(self._request, action))
-
-    def _request(self, action: actions.Action) -> None:
-        if isinstance(action, actions.FailCheck):
-            self._checks.note_failure(action.subject, action.note)
-        elif isinstance(action, actions.ReleaseDemoModel):
-            self._release_demo_model(action.gpu)
+        elif isinstance(action, actions.FailCheck):  # The next job's preparation must come after it.
+            self._requests.submit(functools.partial(self._checks.note_failure, action.subject, action.note))
         else:
             raise TypeError(f"the driver cannot carry out {action!r}")
 
@@ -213,9 +185,8 @@ class Effects:
         data = self.jobs[action.job.id]
         if data.request is not None:
             data.child = action.child
-            data.request["gpu_bytes"] = action.gpu_bytes
             data.request["direct_children"] = action.direct_children
-            if action.job.is_direct and not action.job.is_guest:
+            if not action.job.is_guest:
                 data.request["copy_growth_bytes"] = _count_copy_growth(action)
             if action.job.is_guest:
                 self.guests.start(action, data, data.request)
@@ -225,13 +196,6 @@ class Effects:
                 self.children.reports.wake()
         data.request = None
         data.payloads = {}
-
-    def _release_demo_model(self, gpu: str) -> None:
-        try:
-            demo_model.release(endpoint_state.cluster.client(), gpu)
-        except ClusterError as error:
-            log.debug("distorch: the demo model stays on %s until the cluster answers: %s", gpu, error)
-            self._post(events.DemoModelNotReleased(gpu))
 
 
 def _count_copy_growth(action: actions.SendJob) -> int:

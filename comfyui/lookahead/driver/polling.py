@@ -113,16 +113,12 @@ class Poller:
 
     def _read_cluster(self) -> Household:
         dispatcher = self._dispatcher
-        demands = dispatcher.query(State.describe_demands)
-        candidates = {}
         if dispatcher.query(lambda state: state.needs_cluster):
             awaits_gpu = dispatcher.query(lambda state: bool(state.pool.list_workers(Stage.HANDOVER)))
             self.survey.read_nodes(dispatcher.clock(), is_urgent=awaits_gpu)
-            self._update_gpus()
-            candidates = self.survey.read_replicas(dispatcher.clock(), demands)
         self._update_gpus()  # A prompt may have claimed a GPU during the requests.
         household = Household(self.survey.gpus, dispatcher.checks.list_excluded(self.survey.gpus), self.survey.nodes)
-        dispatcher.post(events.ClusterRead(household, candidates, demands, survey.list_blocked(demands)))
+        dispatcher.post(events.ClusterRead(household))
         return household
 
     def _update_gpus(self) -> None:
@@ -133,16 +129,16 @@ class Poller:
         dispatcher = self._dispatcher
         may_need_child = dispatcher.query(lambda state: state.may_need_child)
         files = dispatcher.query(lambda state: state.latest.plan.files if state.latest else frozenset())
-        direct_gpus = dispatcher.query(lambda state: state.pool.direct_gpus)
+        allows_jobs = dispatcher.query(lambda state: state.settings.allows_direct_jobs)
+        with_workers = [gpu.name for gpu in household.usable if gpu.takes_direct_jobs and allows_jobs]
         has_direct_child = dispatcher.query(lambda state: bool(state.pool.list_direct()))
         needs_ram = may_need_child or has_direct_child
         return events.Tick(
             children=dispatcher.effects.read_statuses(),
-            checks=dispatcher.checks.list_due(household, files, direct_gpus),
+            checks=dispatcher.checks.list_due(household, files, with_workers),
             ram_shortage=dispatcher.effects.budget.find_ram_shortage() if may_need_child else "",
             is_ram_low=has_direct_child and weight_copies.measure_spare_ram() < 0,
             is_ram_exhausted=needs_ram and memory.measure_available_ram() < memory.SPARE_RAM_BYTES,
-            is_gpu_full=may_need_child and memory.is_gpu_full(),
             needs_readiness_job=dispatcher.effects.needs_readiness_job,
             has_cache=settings.has_cache(),
             starting_guests=dispatcher.effects.guests.count_start_messages(),

@@ -16,7 +16,7 @@ from ... import connection
 from ...endpoint import state as endpoint_state
 from ...host import text_file, user_settings
 from ...setup import data_dirs, marker
-from ..core.options import ALL_TOGETHER, AUTOMATIC, LIST_FILE, THIS_GPU, UNCHOSEN, Permissions, Settings
+from ..core.options import ALL_TOGETHER, AUTOMATIC, LIST_FILE, THIS_GPU, Permissions, Settings
 from ..protocol import messages
 from .planning import catalog
 from .planning.catalog import Catalog
@@ -37,7 +37,7 @@ def read(previous: Settings = DEFAULTS) -> Settings:
         uses_other_gpus=stored.get("distorch.useOtherPCs") is True,
         shares_images=shares_images if isinstance(shares_images, bool) else None,
         divides_videos=divides_videos if isinstance(divides_videos, bool) else None,
-        route=_parse_route(route) if isinstance(route, str) else UNCHOSEN,
+        route=_parse_route(route) if route and isinstance(route, str) else AUTOMATIC,
         model_routes=_parse_model_routes(stored.get("distorch.modelRoutes")),
         prepares_next=stored.get("distorch.prepareNext") is True,
         allows_direct_jobs=stored.get("distorch.directJobs") is not False,
@@ -91,9 +91,7 @@ def _list_flags() -> dict[str, Any]:
     return {name: value for name, value in flags.items() if type(value) in (bool, int, float, str)}
 
 
-def describe_comfyui(
-    known: Catalog, certificate: str, lowers_integrity: bool = True, gpu_uuid: str = ""
-) -> messages.Setup:
+def describe_comfyui(known: Catalog, lowers_integrity: bool = True, gpu_uuid: str = "") -> messages.Setup:
     """Returns the first message to a child.
 
     The flags matter because the noise of some samplers depends on the device.
@@ -122,12 +120,11 @@ def describe_comfyui(
         "secret_files": [*connection.list_secret_files(), *data_dirs.list_hidden_paths(needed)],
         "own_pack": catalog.name_pack(catalog.find_pack(__file__)),
         "lowers_integrity": lowers_integrity,
-        "certificate": certificate,
         "package": __name__.rsplit(".", 2)[0],
         "scratch": "",  # process.Child creates it.
         "environment": {},
         "kernel_cache": str(marker.find_kernels_folder() / gpu_uuid[:GPU_FOLDER_CHARACTERS]) if gpu_uuid else "",
-        "is_direct": bool(gpu_uuid),
+        "owns_gpu": bool(gpu_uuid),
         "gpu_uuid": gpu_uuid,
         "fast": None,
     }

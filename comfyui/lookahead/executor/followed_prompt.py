@@ -34,22 +34,14 @@ class FollowedPrompt:
 
     def prepare(self, turn: Turn, must_stay: bool = False) -> None:
         """Lets a turn take the prompt's job and rewrite the prompt."""
-        try:
-            self.prompt = turn.prepare(must_stay)
-        except Exception:
-            turn.detach()
-            raise
+        self.prompt = turn.prepare(must_stay)
         self.turn = turn
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
         """Surrounds the executor's call."""
-        try:
-            with user_prompt.running(self.call.executor, self.prompt, self._drop_rewriting) as self._overlay:
-                yield
-        finally:
-            if self.turn is not None:
-                self.turn.detach()
+        with user_prompt.running(self.call.executor, self.prompt, self._drop_rewriting) as self._overlay:
+            yield
 
     @property
     def wants_restart(self) -> bool:

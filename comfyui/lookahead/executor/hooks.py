@@ -81,8 +81,8 @@ class Hooks:
         self._tracer: Tracer
         self._adapter = adapter.Adapter(self._following)
         self._active: FollowedPrompt | None = None  # The prompt that runs nodes.
-        self._codes: dict[FollowedPrompt, str] = {}  # For each prompt in flight: see Preparer.code_before_prompt.
-        self._stopped: tuple[RunningPrompt, str] | None = None  # Between its two runs: a prompt, and its code.
+        self._in_flight: set[FollowedPrompt] = set()
+        self._stopped: RunningPrompt | None = None  # A prompt between its two runs.
         self._handover = Handover(lambda: self._turn.placement if self._turn else None)
         self._helpers: set[str] = set()  # the other GPUs whose results ComfyUI's cache may hold
         self._loaded = LoadedFiles()
@@ -231,8 +231,8 @@ class Hooks:
         helpers = set(running.partners)
         if running.item.plan.mode is Mode.SHARED:
             helpers.update(self.dispatcher.apply_exclusions().others)
-        if (replay := running.replay) is not None:
-            helpers.add(replay.job.gpu if replay.job else replay.gpu)
+        if running.gpu:
+            helpers.add(running.gpu)
         self._helpers |= helpers
         remote = followed.turn.list_remote_nodes() if followed.turn else ()
         followed.sources.add(remote, list(map(Helper, helpers)))
@@ -253,7 +253,7 @@ class Hooks:
 
     def _begin(self, call: Execution) -> RunningPrompt:
         dispatcher = self.dispatcher
-        times = self.queues.begin(call.id, call.prompt, call.outputs, joins_others=len(self._codes) > 1)
+        times = self.queues.begin(call.id, call.prompt, call.outputs, joins_others=len(self._in_flight) > 1)
         dispatcher.read_settings()
         entry = Entry(0, call.id, call.prompt, call.extra_data, call.outputs)
         self._follow_offered_files(call.executor, dispatcher.find_item(entry))
@@ -266,13 +266,15 @@ class Hooks:
     def _restart(self, call: Execution, running: RunningPrompt) -> None:
         """Moves a prompt to the route of its second run. The core learns of a return to ComfyUI only at its end."""
         assert running.restart is not None
+        running.times.place = ""
         if (route := running.restart.route) is None:
             return
         comfy.model_management.unload_all_models()
         entry = Entry(0, call.id, call.prompt, call.extra_data, call.outputs)
         running.item = self.dispatcher.find_item(entry, is_shared=route.place == TOGETHER)
         running.route = route
-        running.replay = None
+        running.gpu = ""
+        running.reader = None
         running.fallback_reason = ""
         self.dispatcher.post(events.PromptRestarted(running.item, route))
 
@@ -303,7 +305,6 @@ class Hooks:
     def _switch(self, followed: FollowedPrompt, is_active: bool) -> None:
         """Points the state of the whole process at a prompt, or at none."""
         self._active = followed if is_active else None
-        self.dispatcher.effects.preparer.code_before_prompt = self._codes.get(followed, "") if is_active else ""
         if is_active:
             self._handover.begin_prompt(followed.call.prompt, followed.call.executor)
         else:
@@ -330,10 +331,10 @@ class Hooks:
     def _running(self, followed: FollowedPrompt) -> Iterator[None]:
         call = followed.call
         executor = call.executor
-        running, code = self._stopped or (None, "")
+        running = self._stopped
         self._stopped = None
         with logging_errors():
-            self._codes[followed] = code or self._tracer.code.digest()
+            self._in_flight.add(followed)
             self._switch(followed, True)
             if running is None:
                 late.clear_texts()
@@ -362,17 +363,17 @@ class Hooks:
                     if not call.is_restarting and (places := self.dispatcher.query(route_view.describe_history)):
                         call.history["distorch"] = places
             self._switch(followed, False)
-            code = self._codes.pop(followed, "")
+            self._in_flight.discard(followed)
             if running is not None:
                 with logging_errors():
-                    self._end_run(followed, running, code)
+                    self._end_run(followed, running)
 
-    def _end_run(self, followed: FollowedPrompt, running: RunningPrompt, code: str) -> None:
+    def _end_run(self, followed: FollowedPrompt, running: RunningPrompt) -> None:
         call = followed.call
         first_run = running.first_run
         cache = call.executor.caches.outputs
         if call.is_restarting:
-            self._stopped = running, code
+            self._stopped = running
             first_run.end(cache, call.history.get("outputs", {}), call.pending)
         else:
             self._end(running, call.is_success)

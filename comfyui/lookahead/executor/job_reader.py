@@ -9,7 +9,6 @@ import contextlib
 import json
 import logging
 from collections.abc import Callable, Iterator
-from typing import Any
 
 import comfy.model_management
 import comfy.utils
@@ -19,12 +18,14 @@ from ...endpoint import state as endpoint_state
 from ...forwards.outcome import Outcome
 from ..calls import previews
 from ..core import events
+from ..core.actions import Choice
 from ..core.workers.job import Job
 from ..driver.dispatcher import Dispatcher
 from ..driver.job_data.node_results import JobNode, NodeResults
-from .replay import Replay
 
 log = logging.getLogger("distorch")
+
+INTERRUPT_SECONDS = 0.02  # Between two checks for an interrupt while ComfyUI waits for a job.
 
 
 class Miss(Exception):
@@ -32,7 +33,7 @@ class Miss(Exception):
 
 
 class Difference(Miss):
-    """A call or a node is not the one that its job has made, or has no key."""
+    """A node is not the one that its job has run, or has no key."""
 
     def __init__(self, reason: str, has_other_data: bool = False, is_stale: bool = False) -> None:
         super().__init__(f"its job cannot be used, because of {reason}")
@@ -42,14 +43,16 @@ class Difference(Miss):
 class JobReader:
     """The base class of OutputAdoption."""
 
-    def __init__(self, dispatcher: Dispatcher, replay: Replay, results: NodeResults, keeps_loaders: bool) -> None:
-        assert replay.job is not None
-        self.reason = ""  # Why ComfyUI's own models have taken over.
+    def __init__(self, dispatcher: Dispatcher, job: Job, results: NodeResults, difference: str) -> None:
+        """difference follows the name of the job's GPU in the line about a sampling."""
+        self.reason = ""  # Why ComfyUI's own models have taken over. It is empty until a miss.
+        self.waited_seconds = 0.0  # For results that had not arrived.
+        self.has_hits = False  # ComfyUI has taken a sampling from the job.
+        self.has_wrong_job = False  # The worker has computed something else.
         self._dispatcher = dispatcher
-        self._replay = replay
-        self._job: Job = replay.job
+        self._job = job
         self._results = results
-        self._keeps_loaders = keeps_loaders
+        self._difference = difference
 
     @contextlib.contextmanager
     def _missing_on_error(self) -> Iterator[None]:
@@ -75,22 +78,28 @@ class JobReader:
         late.show(f"Waiting for {self._job.gpu}, which samples this prompt ahead")
         shown = 0
         is_first = True
+        start = self._dispatcher.clock()
         try:
-            with self._replay.timing_wait():
-                while not is_ready() and self._replay.wait_briefly():
-                    comfy.model_management.throw_exception_if_processing_interrupted()
-                    done, total = self._results.read_progress(node)
-                    shown = shown if shown <= done else 0  # A detailer samples once for each face.
-                    if previewed is not None and not is_first:  # The callback also moves the bar.
-                        shown = self._show_preview(node, previewed, shown, total)
-                    elif shown < done < total:  # The sampler's callback reports the last step.
-                        comfy.utils.ProgressBar(total).update_absolute(done)
-                        shown = done
-                    is_first = False
+            while not is_ready() and self._wait_briefly():
+                comfy.model_management.throw_exception_if_processing_interrupted()
+                done, total = self._results.read_progress(node)
+                shown = shown if shown <= done else 0  # A detailer samples once for each face.
+                if previewed is not None and not is_first:  # The callback also moves the bar.
+                    shown = self._show_preview(node, previewed, shown, total)
+                elif shown < done < total:  # The sampler's callback reports the last step.
+                    comfy.utils.ProgressBar(total).update_absolute(done)
+                    shown = done
+                is_first = False
         finally:
+            self.waited_seconds += self._dispatcher.clock() - start
             late.show("")
         if not is_ready():
             raise Miss(self._explain_absence())
+
+    def _wait_briefly(self) -> bool:
+        """Returns False at once if no result is worth waiting for."""
+        decision = self._dispatcher.decide(events.AnswerMissing(self.waited_seconds), INTERRUPT_SECONDS)
+        return decision.choice is Choice.WAIT
 
     def _show_last_step(self, node: str) -> None:
         """Completes the bar of a sampler without a callback. Its step count selects its time in ComfyUI alone."""
@@ -116,28 +125,30 @@ class JobReader:
         return f"{job.gpu} {'failed' if job.is_done else 'did not answer in time'}"
 
     def _give_up(self, miss: Miss) -> None:
-        """With the cluster's loaders, the replay decides by itself whether the job is still of use."""
-        if not self._keeps_loaders:
-            return
         self.reason = str(miss)
         if isinstance(miss, Difference):
+            self.has_wrong_job = miss.event.has_other_data
             self._dispatcher.post(miss.event)
-        self._replay.abandon(is_wrong=isinstance(miss, Difference) and miss.event.has_other_data)
+        self._dispatcher.post(events.JobAbandoned(self.has_wrong_job))
 
-    def _report_sampling(self, node: str, report: dict[str, Any]) -> None:
-        """Shows the lines that the sampler would have shown with the cluster's model."""
+    def _report_sampling(self, node: str) -> None:
+        """Shows where and how long an adopted sampler has computed."""
         try:
             if of_job := self._results.find_node(node):
-                self._show_outcome(of_job, report)
+                self._show_outcome(of_job)
         except Exception:
             log.exception("distorch: cannot show where this prompt was sampled")
 
-    def _show_outcome(self, of_job: JobNode, report: dict[str, Any]) -> None:
-        end = of_job.end or of_job.begin
+    def _show_outcome(self, of_job: JobNode) -> None:
+        is_early = not self._job.purpose.is_awaited
+        line = f"sampled {'ahead ' if is_early else ''}on {self._job.gpu}{self._difference}"
+        if not self.has_hits:
+            log.info("distorch: this prompt was %s", line)
+        self.has_hits = True
+        seconds = (of_job.end or of_job.begin) - of_job.begin
         outcome = Outcome()
-        outcome.record({"shares": json.dumps([{"node_name": self._job.gpu, "share": 1.0}])}, end - of_job.begin)
-        outcome.note_ahead(self._replay.count_whole_sampling(), of_job.begin, end, not self._job.purpose.is_awaited)
-        endpoint_state.cluster.last_image = outcome.finish(report["deployment"], report["workload"], report["steps"])
-        for line in (*report["notices"], outcome.describe()):
-            log.info("distorch: %s", line)
-        late.show("\n".join([*report["notices"], outcome.summarise()]))
+        outcome.record({"shares": json.dumps([{"node_name": self._job.gpu, "share": 1.0}])}, seconds)
+        outcome.note_job(line, seconds, is_early)
+        endpoint_state.cluster.last_image = outcome.finish("", {}, 0)
+        log.info("distorch: %s", outcome.describe())
+        late.show(outcome.summarise())

@@ -3,7 +3,7 @@
 
 """Runs nodes with ComfyUI's own models outside its executor's order, on its execution thread.
 
-That happens for a queued prompt that needs a local text encoder, and for Check with my workflow.
+That happens for a queued prompt whose job needs an upload's data, and for Check with my workflow.
 """
 
 from __future__ import annotations

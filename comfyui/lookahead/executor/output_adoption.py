@@ -8,7 +8,6 @@ from __future__ import annotations
 import functools
 import logging
 import os
-from collections.abc import Container
 from typing import Any
 
 from ... import late
@@ -16,7 +15,6 @@ from ...forwards import call_cache
 from ...host import file_stamps
 from ...prompts import graph
 from ..calls import previews
-from ..calls import results as call_results
 from ..calls.description import NoKey
 from ..core import events
 from ..core.actions import Placement
@@ -24,35 +22,23 @@ from ..core.queued import Inputs, Outputs
 from ..driver.dispatcher import Dispatcher
 from ..driver.job_data.preparation import JobData
 from ..driver.planning import files
-from ..outputs import absent, description, lineage, pack_files, replaced_code, results, shown, tracer
+from ..outputs import absent, description, lineage, pack_files, results, shown, tracer
 from ..variables import labels, model_caches, usage
 from . import local
-from .call_answers import CallAnswers
 from .job_reader import Difference, JobReader, Miss
 from .local import Call
-from .replay import Replay
 
 log = logging.getLogger("distorch")
 
-ONLY_CALLS = "distorch: ComfyUI runs %s and takes only its model calls, because the process on %s has other node packs"
-
 
 class OutputAdoption(JobReader):
-    """After a miss, ComfyUI runs the remaining nodes itself, either with its own models or as a replay."""
+    """After a miss, ComfyUI runs the remaining nodes itself, with its own models."""
 
     def __init__(
-        self,
-        dispatcher: Dispatcher,
-        node_tracer: tracer.Tracer,
-        replay: Replay,
-        data: JobData,
-        placement: Placement,
-        takes_proxies: bool = True,
+        self, dispatcher: Dispatcher, node_tracer: tracer.Tracer, data: JobData, placement: Placement, difference: str
     ) -> None:
-        """takes_proxies is False if a restart may have to build the objects again with ComfyUI's own models."""
         assert data.results is not None
-        super().__init__(dispatcher, replay, data.results, placement.keeps_loaders)
-        self._takes_proxies = takes_proxies
+        super().__init__(dispatcher, data.job, data.results, difference)
         self._adoptable = data.adoptable
         self._tracer = node_tracer
         self._plan = self._job.own_plan
@@ -66,51 +52,28 @@ class OutputAdoption(JobReader):
         """Returns the result of get_output_data."""
         proxies = absent.list_absent(inputs).values()
         untouched = self._note_received(inputs)
-        if (node in self._adoptable or proxies) and node in self._nodes and not self._replay.has_missed:
+        if (node in self._adoptable or proxies) and node in self._nodes and not self.reason:
             taken = None  # The data of a node that ComfyUI runs too.
-            handler = None
             with self._missing_on_error():  # Another PC may send any values.
                 key, result = self._find(node, instance, inputs, untouched) or ([], None)
-                if result is not None and not key:
-                    answers = CallAnswers(self._tracer.call_keys, self._results.read, result["calls"], self._job.gpu)
-                    handler = functools.partial(self._answer, node, answers, result["report"])
-                elif result is not None and (self._takes_proxies or None not in result["outputs"]):
+                if result is not None:
                     self._keys[node] = key
                     self._unreceived[node] = list(result["outputs"])
                     if not result["is_repeated"]:
                         return self._adopt(node, call, instance, inputs, key, result)
                     taken = self._unreceived[node]
-            if handler is not None:
-                with call_cache.handling(handler):
-                    return await call(instance, inputs)
             if taken is not None:
                 own, *rest = await call(instance, inputs)
                 return [ours if theirs is None else theirs for ours, theirs in zip(own, taken)], *rest
         samplers = [self._samplers[each.node] for each in proxies if each.node in self._samplers]
-        if samplers and not self._replay.has_missed:
+        if samplers and not self.reason:
             self._give_up(Difference(f"{samplers[0]}, whose objects {type(instance).__name__} needs in ComfyUI"))
-        self._show_miss(node)
+        if self.reason and node in self._plan.loaders:
+            late.show(f"computed with ComfyUI's own model: {self.reason}")
         if node in self._plan.samplers:
             while self._stateful:
                 await self._stateful.pop(0).run_once()
         return await call(instance, inputs)
-
-    def _show_miss(self, node: str) -> None:
-        if self.reason and node in self._plan.loaders:
-            late.show(f"computed with ComfyUI's own model: {self.reason}")
-
-    def _answer(self, node: str, answers: CallAnswers, report: dict[str, Any], call: call_cache.Call) -> Any:
-        """Returns the value of one of a node's model calls."""
-        with self._missing_on_error():
-            if not self._replay.has_missed and (result := answers.find(call) or self._note_lost(node)):
-                value = call_results.unpack(call, result)
-                call_results.apply(call, result)
-                if node in self._job.plan.loaders:
-                    log.info(ONLY_CALLS, self._name(node), self._job.gpu)
-                    self._report_sampling(node, report)
-                return value
-        self._show_miss(node)
-        return call.run()
 
     def _note_lost(self, node: str) -> Any:
         """Returns None, or raises Miss. ComfyUI can repeat an encoding that an earlier job has sent."""
@@ -129,25 +92,19 @@ class OutputAdoption(JobReader):
         """Returns None for a node that the job has left to ComfyUI. Raises Miss if the job is of no further use."""
         of_job = self._results
         self._wait(node, lambda: of_job.has_reached(node))
-        if self._is_left_out(node):
+        if of_job.is_left_out(node):
             return None
         conditions: results.Conditions = self._read(results.name_conditions(node))
-        if conditions["key"]:
-            identified = self._identify_forwarded(node, inputs, conditions["forwarded"], untouched)
-            self._compare_conditions(node, type(instance), {**inputs, **identified}, conditions)
-        elif self._job.is_direct:
-            self._compare_code(conditions, [replaced_code.FP16_LABEL])
+        identified = self._identify_forwarded(node, inputs, conditions["forwarded"], untouched)
+        self._compare_conditions(node, type(instance), {**inputs, **identified}, conditions)
         callback = previews.make_callback(tracer.list_patchers(inputs)) if node in self._plan.samplers else None
         previewed = callback if previews.are_on() else None
         self._wait(node, lambda: of_job.has_result(node) or of_job.is_left_out(node), previewed)
-        if self._is_left_out(node):
+        if of_job.is_left_out(node):
             return None
         result: results.Result | None = of_job.read_result(node) or self._note_lost(node)
         if result is None:
             return None
-        if not conditions["key"] and not result["calls"]:
-            self._compare_code(conditions)
-            raise Miss(f"its job on {self._job.gpu} has no result for {self._name(node)}")
         self._compare_variables(node, instance, result["variables"])
         self._compare_result(node, result)
         if callback and result["last_step"]:
@@ -155,13 +112,6 @@ class OutputAdoption(JobReader):
         elif node in self._job.plan.loaders:
             self._show_last_step(node)
         return conditions["key"], result
-
-    def _is_left_out(self, node: str) -> bool:
-        """Raises Miss if the job has turned out to need a replay after its prompt had begun."""
-        is_left_out = self._results.is_left_out(node)
-        if is_left_out and (reason := self._job.replay_reason):
-            raise Miss(f"its job on {self._job.gpu} needs a replay, because of {reason}")
-        return is_left_out
 
     def _adopt(
         self, node: str, call: Call, instance: Any, inputs: Inputs, key: lineage.Key, result: results.Result
@@ -177,7 +127,7 @@ class OutputAdoption(JobReader):
         self._tracer.variables.assign(result["variables"], instance, self._job.gpu)
         if node in self._job.plan.loaders:
             self._samplers[skipped] = self._name(node)
-            self._report_sampling(node, result["report"])
+            self._report_sampling(node)
         outputs = [
             results.make_proxy(skipped, key, socket, inputs) if listed is None else listed
             for socket, listed in enumerate(result["outputs"])
@@ -218,31 +168,23 @@ class OutputAdoption(JobReader):
         return identified
 
     def _compare_conditions(self, node: str, cls: Any, inputs: Inputs, of_child: results.Conditions) -> None:
-        """With an agent, any difference other than the node's own data may stem from the cluster's models.
-
-        A replay avoids such a difference, so it does not count as a wrong job.
-        """
-        is_direct = self._job.is_direct
         try:
             own = results.read_conditions(self._tracer, node, cls, inputs, {})
         except NoKey as error:
             raise Difference(str(error)) from None
         if source := lineage.find_difference(own["key"], of_child["key"]):
-            is_own = source == cls.__name__
-            cause = "other inputs" if is_own else f"another result of {source}"
-            raise Difference(f"{self._name(node)}, which had {cause} on {self._job.gpu}", is_direct or is_own)
+            cause = "other inputs" if source == cls.__name__ else f"another result of {source}"
+            raise Difference(f"{self._name(node)}, which had {cause} on {self._job.gpu}", has_other_data=True)
         if source := results.find_difference(own["changes"], of_child["changes"]):
             advice = 'press "Free model and node cache" to undo that'
-            raise Difference(f"{source}, which has changed a loaded model; {advice}", is_direct)
+            raise Difference(f"{source}, which has changed a loaded model; {advice}", has_other_data=True)
         if not self._plan.missing_files:  # With those, the guest's ComfyUI and its packs decide the image.
             self._compare_code(of_child)
 
-    def _compare_code(self, of_child: results.Conditions, labels: Container[str] | None = None) -> None:
-        """Compares the replaced functions with some labels, or all of them."""
-        both = (self._tracer.code.describe(), of_child["code"])
-        chosen = ({label: code[label] for label in code if labels is None or label in labels} for code in both)
-        if label := results.find_difference(*chosen):
-            raise Difference(f"{label}, which differs between ComfyUI and the child process", self._job.is_direct)
+    def _compare_code(self, of_child: results.Conditions) -> None:
+        """Compares the functions that node packs have replaced in the two processes."""
+        if label := results.find_difference(self._tracer.code.describe(), of_child["code"]):
+            raise Difference(f"{label}, which differs between ComfyUI and the child process", has_other_data=True)
 
     def _compare_variables(self, node: str, instance: Any, used: usage.Usage) -> None:
         """A change is no Difference, because the child keeps its models. It may only have filled a cache."""

@@ -12,7 +12,7 @@ from ...gain.timing import PromptTime
 from ..core.events import PromptEnded
 from ..core.placement.routes import Route
 from ..core.queued import Queued
-from .replay import Replay
+from .job_reader import JobReader
 from .restart import FirstRun, Restart
 
 
@@ -20,7 +20,8 @@ from .restart import FirstRun, Restart
 class RunningPrompt:
     item: Queued
     times: PromptTime
-    replay: Replay | None = None  # It is set if a job or a chosen GPU computes the forwards.
+    gpu: str = ""  # It is set if one other GPU computes in ComfyUI's place, with a job or a split model.
+    reader: JobReader | None = None  # It is set if that GPU has a job.
     fallback_reason: str = ""  # Why it has left the cluster.
     partners: set[str] = dataclasses.field(default_factory=set)  # The GPUs that may have shared its steps.
     route: Route = dataclasses.field(default_factory=Route)
@@ -31,16 +32,16 @@ class RunningPrompt:
         self.first_run = FirstRun(self.item)
 
     def describe_end(self, is_success: bool, waiting_ids: Collection[str]) -> PromptEnded:
-        replay = self.replay
+        reader = self.reader
         return PromptEnded(
             is_success=is_success,
             waiting_ids=waiting_ids,
             has_run_sampler=not self.item.plan.loaders.keys().isdisjoint(self.times.nodes),
             is_substituted=self.times.is_substituted,
             is_cold=self.times.is_cold,
-            has_hits=replay is not None and replay.has_hits,
-            has_wrong_job=replay is not None and replay.has_wrong_job,
-            waited_seconds=replay.waited_seconds if replay else 0.0,
+            has_hits=reader is not None and reader.has_hits,
+            has_wrong_job=reader is not None and reader.has_wrong_job,
+            waited_seconds=reader.waited_seconds if reader else 0.0,
             fallback_reason=self.fallback_reason,
             delegated_times=self.times.compare_delegated() if is_success else None,
         )

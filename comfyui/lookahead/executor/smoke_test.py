@@ -152,7 +152,7 @@ class SmokeTest:
 
     def _accompany(self, data: JobData) -> bool:
         """Returns whether the test takes over a new readiness job's results, which it discards at its end."""
-        if not self._due - ({Step.ADOPT} if not data.job.is_direct else set()):
+        if not self._due:
             return False
         self._accompanied.add(data.job.id)
         threading.Thread(target=self._run, args=(data,), name="distorch-smoke-test", daemon=True).start()
@@ -163,11 +163,10 @@ class SmokeTest:
             self._take_step(Step.WAKE, self._wake)
             self._dispatcher.wait_until(lambda _: data.job.is_done)
             if data.job.phase is Phase.FINISHED:
-                if data.results is not None:
-                    self._dispatcher.effects.needs_readiness_job = False
-                    self._take_step(Step.ADOPT, functools.partial(self._adopt, data))
+                self._dispatcher.effects.needs_readiness_job = False
+                self._take_step(Step.ADOPT, functools.partial(self._adopt, data))
                 self._take_step(Step.CANCEL, self._cancel)
-            elif data.job.is_direct and (failure := data.job.failure) and failure.stage == failures.PROCESS:
+            elif (failure := data.job.failure) and failure.stage == failures.PROCESS:
                 self._take_step(Step.ADOPT, functools.partial(_report_crash, failure))
         finally:
             self._accompanied.discard(data.job.id)
@@ -207,7 +206,7 @@ class SmokeTest:
         turn = trial.turn
         if turn is None or turn.received is None or not turn.has_seen_progress:
             raise _Failed("distorch does not see the nodes that ComfyUI runs")
-        if not turn.running.replay or not turn.running.replay.has_hits:
+        if not turn.running.reader or not turn.running.reader.has_hits:
             raise _Failed(turn.running.fallback_reason or "ComfyUI has run that node itself")
         if not torch.equal(turn.received, sent[0][0]["samples"]):
             raise _Failed("the next node has received another value")
@@ -253,8 +252,8 @@ class _QuietAdoption(OutputAdoption):
     def _compare_code(self, *args: Any, **kwargs: Any) -> None:
         """The test's node calls no function that a pack of only one process could have replaced."""
 
-    def _report_sampling(self, node: str, report: dict[str, Any]) -> None:
-        self._replay.has_hits = True
+    def _report_sampling(self, node: str) -> None:
+        self.has_hits = True
 
 
 class _TestTurn(Turn):
@@ -274,7 +273,7 @@ class _TestTurn(Turn):
 
     def _ask_placement(self, must_stay: bool) -> tuple[JobData | None, actions.Placed]:
         job = self._data.job
-        placement = actions.Placement(job.gpu, (), frozenset(job.cut.prompt), keeps_loaders=True, is_direct=True)
+        placement = actions.Placement(job.gpu, (), frozenset(job.cut.prompt), keeps_loaders=True)
         return self._data, actions.Placed(placement, Route())
 
     def start_handler(self, node_id: str, state: Any, prompt_id: str) -> None:
@@ -295,7 +294,7 @@ def _repeat_if_cancelled(attempt: Callable[[], None]) -> None:
 
 
 def _report_crash(failure: failures.Failure) -> None:
-    """The core would only restart that child, and then leave its GPU to the agent."""
+    """The core would only restart that child, and then leave its GPU unused."""
     raise _Failed(": ".join([failure.text, *failure.output[-1:]]).rstrip(".\n"))
 
 

@@ -77,9 +77,7 @@ def substitute(
             is_shared = plan.mode is Mode.SHARED
             nodes[node] = place_loader(nodes[node], placement.excludes, is_shared, generation, placement.sharing)
         elif is_on_cluster and node in computing:
-            nodes[node] = graph.with_inputs(
-                nodes[node], {GPU_INPUT: f"{placement.gpu} {placement.is_direct} {generation}"}
-            )
+            nodes[node] = graph.with_inputs(nodes[node], {GPU_INPUT: f"{placement.gpu} {generation}"})
         elif not remaining:
             continue
         derived.add(node)
@@ -98,10 +96,7 @@ def substitute(
         **{node: node for node in plan.digests if node not in separate},
         **{copy: node for node, copy in copies.items()},
     }
-    used = plan.moves.keys() & (
-        () if placement.is_direct else placement.on_cluster if placement.keeps_loaders else moved
-    )
-    dropped = tuple(setting for node, move in plan.moves.items() if node in used for setting in move.dropped)
+    dropped = tuple(setting for node, move in replacements.items() if node in moved for setting in move.dropped)
     return Substitution(
         placement, {**nodes, **copied}, keyed_as, copies, frozenset(moved), frozenset(separate), dropped
     )

@@ -20,12 +20,10 @@ from comfy_execution import progress
 from ... import late
 from ...endpoint import state as endpoint_state
 from ...errors import ClusterError
-from ...forwards import call_cache, replicas
-from ...forwards import state as forwards_state
+from ...forwards import call_cache
 from ...gain import wording
 from ...prompts import graph
 from ...prompts.plan import INPUT_NODE, Mode, Plan
-from ...recording.deployment import RecordedTarget
 from ..calls.keys import Keys
 from ..core import actions, events
 from ..core.actions import Placement
@@ -39,17 +37,17 @@ from ..core.timing.forecast import HERE
 from ..core.workers.job import Job
 from ..driver.dispatcher import Dispatcher
 from ..driver.guard import logging_errors
-from ..driver.hardware import memory, survey
+from ..driver.hardware import memory
 from ..driver.job_data.preparation import JobData
 from ..driver.planning import files
 from ..outputs.tracer import Tracer
 from ..reasons import Reason
 from ..view import route_view
 from . import counting, local, restart
+from .job_reader import INTERRUPT_SECONDS
 from .local import Call, Evaluator, Unavailable
 from .output_adoption import OutputAdoption
 from .reference import ReferenceRecorder
-from .replay import INTERRUPT_SECONDS, Replay
 from .restart import Restart
 from .running import RunningPrompt
 from .shared_steps import SharedSampling
@@ -117,8 +115,6 @@ class Turn(progress.ProgressHandler):
 
     def list_remote_nodes(self) -> Collection[str]:
         """Returns the nodes whose results another GPU may have computed, wholly or in part."""
-        if self._substitution is None and self._running.replay is not None and not self._has_returned:
-            return self._item.prompt.keys()  # It has distorch's own loaders.
         if self._substitution is None:
             return self._shared.keys()
         placement = self._substitution.placement
@@ -137,30 +133,21 @@ class Turn(progress.ProgressHandler):
         route = self._running.route
         if placement is not None and data is not None and placement.keeps_loaders:
             placement = _adopt_outputs(placement, data)
+        else:
+            data = None
         if placement is not None:
             plan = self._plan if data is None else data.job.own_plan
             self._substitution = self._substituter.substitute(self._item, plan, placement)
             self._can_return = not placement.keeps_loaders and not route.is_required and self._earlier is None
             self._video_cause = route.cause if placement.engine is Engine.VIDEO and not route.is_needed else None
-        elif self._plan.moves:
-            data = None
-            if self._dispatcher.query(lambda state: situations.is_automatic(state, self._item)):
-                self._counter = counting.Counter()
+        elif self._plan.moves and self._dispatcher.query(lambda state: situations.is_automatic(state, self._item)):
+            self._counter = counting.Counter()
         prompt = self._substituter.make_prompt(self._item, self._substitution, placed.kept_files)
         if placement is not None:
             self._running.times.is_substituted = True
         self._running.times.first_step_ahead = data.job.pace.first_step if data and data.job.pace.done else None
-        keeps_loaders = placement is not None and placement.keeps_loaders
-        gpu = placement.gpu if placement and not keeps_loaders else ""
-        if data is not None or gpu:
-            self._running.replay = Replay(
-                self._dispatcher, data, gpu, self._describe_difference(), not route.is_required
-            )
-            self._running.replay.install()
-            if data is not None and data.results is not None and placement is not None:
-                replay = self._running.replay
-                adopt = self.adoption_class
-                self._adoption = adopt(self._dispatcher, self._tracer, replay, data, placement, not self._can_return)
+        if placement is not None and placement.gpu:
+            self._delegate(placement, data)
         else:
             self._dispatcher.post(events.TurnPlaced())
             for node, partner in placed.partners:
@@ -169,6 +156,19 @@ class Turn(progress.ProgressHandler):
             if placement is None and not self._shared:
                 self._reference = ReferenceRecorder.begin(self._dispatcher, self._item)
         return prompt
+
+    def _delegate(self, placement: Placement, data: JobData | None) -> None:
+        """Gives the prompt to one GPU: to its job, or without data to its agent. The core cancels other jobs there."""
+        self._running.gpu = placement.gpu
+        difference = self._describe_difference()
+        if data is None:
+            self._running.times.place = f"sampled on {placement.gpu}{difference}"
+            self._dispatcher.post(events.TurnPlaced(None, placement.gpu, is_delegated=True))
+        else:
+            self._adoption = self.adoption_class(self._dispatcher, self._tracer, data, placement, difference)
+            self._running.reader = self._adoption
+            self._dispatcher.post(events.TurnPlaced(data.job, is_delegated=True))
+        self._dispatcher.effects.await_freed_gpus()
 
     def finish(self) -> None:
         """Is called when all nodes of the prompt have succeeded, before ComfyUI reports that."""
@@ -183,6 +183,7 @@ class Turn(progress.ProgressHandler):
         if self._substitution is not None:
             self._running.fallback_reason = reason
             self._running.times.is_substituted = False
+            self._running.times.place = ""
             self._substitution = None
             self._can_return = False
             self._adoption = None
@@ -202,7 +203,7 @@ class Turn(progress.ProgressHandler):
         """Continues a line that ends with the name of the GPU that computed in ComfyUI's place."""
         if (found := self._substitution) is None:
             return ""
-        text = ", which may round differently" if found.placement.is_direct else ", which rounds differently"
+        text = ", which may round differently" if found.placement.keeps_loaders else ", which rounds differently"
         text += f" and does not apply {', '.join(found.dropped)}" if found.dropped else ""
         if not self._plan.loaders.keys() <= found.placement.on_cluster:  # Run on would compute all samplers there
             return f"{text}; another sampler of this prompt ran elsewhere"
@@ -212,12 +213,12 @@ class Turn(progress.ProgressHandler):
 
     def request_direct_job(self, gpu: GPU | None, returned: graph.Link | None = None) -> JobData | None:
         """Has a GPU compute the running prompt as its jobs do. Returns None once that GPU is free for its agent."""
-        job = self._await_decision(events.GPUChosen(gpu, returned, memory.is_gpu_full()))
+        job = self._await_decision(events.GPUChosen(gpu, returned))
         self._dispatcher.effects.await_freed_gpus()
         return self._dispatcher.effects.jobs.get(job.id) if job else None
 
     def _await_decision(self, question: events.Event) -> Job | None:
-        """Returns the job to replay. It may first wait for that job's first step, until the user cancels the prompt."""
+        """Returns the prompt's job. It may first wait for that job's first step, until the user cancels the prompt."""
         while True:
             try:
                 comfy.model_management.throw_exception_if_processing_interrupted()
@@ -225,9 +226,7 @@ class Turn(progress.ProgressHandler):
                 self._is_cancelled = True
                 return None
             decision = self._dispatcher.decide(question, INTERRUPT_SECONDS)
-            if decision.choice is actions.Choice.FREE_MEMORY:
-                memory.evict_weights()
-            elif decision.choice is actions.Choice.COMPUTE_INPUTS:
+            if decision.choice is actions.Choice.COMPUTE_INPUTS:
                 self._compute_own_inputs(decision.inputs)
             elif decision.choice is not actions.Choice.WAIT:
                 log.debug("distorch: the prompt's turn is decided (%s): %s", decision.choice.name, decision.reason)
@@ -245,8 +244,6 @@ class Turn(progress.ProgressHandler):
         run_on = self._item.run_on
         job = self._await_decision(events.TurnReached())
         data = self._dispatcher.effects.jobs.get(job.id) if job and not run_on else None
-        if job_obstacle := _check_revisions(data) if data else "":
-            data = None
         can_move = self._plan.moves and self._plan.targets and not must_stay
         needs_household = can_move and (run_on or self._plan.mode is Mode.SHARED)
         household = _ask(self._dispatcher.read_household) if needs_household else None
@@ -255,7 +252,6 @@ class Turn(progress.ProgressHandler):
         must_stay |= self._is_cancelled and data is None
         question = events.PlacementAsked(
             job=data.job if data else None,
-            job_obstacle=job_obstacle,
             household=household,
             must_stay=must_stay,
             has_changed_model=self._keys.tracker.may_have_changed_model(),
@@ -282,21 +278,15 @@ class Turn(progress.ProgressHandler):
 
     def suspend(self) -> None:
         """Is called when another prompt takes over, which may then use this one's cached outputs."""
-        self.detach()
         if self._has_keys:
             self._record_outputs()
 
     def resume(self) -> None:
         self._dispatcher.effects.await_freed_gpus()  # Other prompts' jobs may have taken this one's GPUs.
         self._substituter.served.begin(self._item.prompt, self._item.outputs, self._plan)
-        self._dispatcher.effects.forwards = forwards_state.forward_cache.handler = self._running.replay
-
-    def detach(self) -> None:
-        """Stops answering the process's forwards."""
-        self._dispatcher.effects.forwards = forwards_state.forward_cache.handler = None
 
     def _record_outputs(self) -> None:
-        if self._adoption is not None and not self._can_return:
+        if self._adoption is not None:
             self._running.fallback_reason = self._adoption.reason
         self._substituter.record(self._plan, self._substitution, bool(self._running.fallback_reason), self._cache)
         self._offer_outputs()
@@ -305,8 +295,6 @@ class Turn(progress.ProgressHandler):
         self._record_outputs()
         if self._running.times.has_sampled_only_in_comfyui:  # The tab would show an older image as the last one.
             endpoint_state.cluster.last_image = None
-        if self._plan.mode is not Mode.OTHER_PCS and not self._plan.is_empty:
-            self._dispatcher.post(events.PartsFound(survey.find_parts(self._plan.child_prompt, self._cache)))
 
     async def run_node(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
         """Returns the result of ComfyUI's get_output_data."""
@@ -323,8 +311,8 @@ class Turn(progress.ProgressHandler):
             result = await self._compute_or_stop(node, call, instance, inputs)
         if self._plan.moves and node in self._plan.loaders and node not in self._running.first_run.reused:
             with logging_errors():
-                if self._plan.has_unknown_work and self._stepped_node != node and self._running.replay is None:
-                    self._dispatcher.post(events.StepMade(node, 1, 1, [], False))  # It has no progress bar.
+                if self._plan.has_unknown_work and self._stepped_node != node and not self._running.gpu:
+                    self._dispatcher.post(events.StepMade(node, 1, 1))  # It has no progress bar.
                 self._dispatcher.post(self._describe_sampling(node))
                 if self._plan.is_video and (note := self._running.times.describe_run(node).kernel_note):
                     self._dispatcher.post(events.Noted(note))
@@ -391,9 +379,6 @@ class Turn(progress.ProgressHandler):
     async def _compute_or_stop(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
         """Interrupts the run if another route should take the prompt. ComfyUI then logs no error, and sends none."""
         can_return = self._can_return and self._substitution is not None and node in self._substitution.moved
-        if can_return and self._has_failed_in_child(node):
-            self._return_to_comfyui(node, "the child process could not run it")
-            raise comfy.model_management.InterruptProcessingException
         try:
             with endpoint_state.waiter.disabled() if can_return else contextlib.nullcontext():
                 return await self._compute(node, call, instance, inputs)
@@ -407,16 +392,9 @@ class Turn(progress.ProgressHandler):
                 raise
         raise comfy.model_management.InterruptProcessingException  # The error's frames would keep the node's tensors.
 
-    def _has_failed_in_child(self, node: str) -> bool:
-        """Returns whether a replayed job has failed before a node. No confined child has then tried that node."""
-        job = self._running.replay.job if self._running.replay else None
-        if job is None or not job.error or not job.finished_nodes or self._plan.mode is not Mode.OTHER_PCS:
-            return False
-        return node in job.cut.prompt and node not in job.finished_nodes
-
     def _return_to_comfyui(self, node: str, reason: str) -> None:
         name = graph.describe_node(self._item.prompt, node)
-        log.warning("distorch: %s continues on ComfyUI's own model: %s", name, reason)
+        log.warning("distorch: the prompt restarts with ComfyUI's own models after a failure of %s: %s", name, reason)
         self._running.fallback_reason = reason
         self._running.restart = Restart(None, reason)
 
@@ -425,7 +403,7 @@ class Turn(progress.ProgressHandler):
         is_full = restart.is_out_of_memory(error)
         earlier = self._earlier
         if earlier is not None and earlier.route is not None and (is_full or isinstance(error, ClusterError)):
-            text = f"It could not continue on {name_place(earlier.route.place)} either: {error}"
+            text = f"It could not restart on {name_place(earlier.route.place)} either: {error}"
             raise comfy.model_management.OOM_EXCEPTION(f"{earlier.cause}\n\ndistorch: {text}") from error
         first_run = self._running.first_run
         value = self._item.prompt.get(node)  # A node of an expansion is not in the prompt.
@@ -491,13 +469,10 @@ class Turn(progress.ProgressHandler):
         if not self.is_evaluating:
             self._stepped_node = node_id
             self._running.times.record_step(node_id, value, max_value)
-        replay = self._running.replay
-        has_own_steps = replay is None or replay.job is None and replay.gpu and not self._has_returned
+        has_own_steps = self._running.reader is None and not (self._running.gpu and self._has_returned)
         if not self.is_evaluating and node_id in self._plan.loaders and has_own_steps:
-            targets = replicas.last_sampling_targets()
-            is_recorded = any(isinstance(target, RecordedTarget) for target in targets)
             gpus = list(self._running.times.describe_run(node_id).gpus)
-            self._dispatcher.post(events.StepMade(node_id, value, max_value, targets, is_recorded, gpus))
+            self._dispatcher.post(events.StepMade(node_id, value, max_value, gpus))
 
     def _find_local(self, node: str) -> Outputs | None:
         """Returns the cached outputs of a running prompt's node, under the key that it has in the user's prompt."""
@@ -509,8 +484,7 @@ class Turn(progress.ProgressHandler):
     def _offer_outputs(self) -> None:
         """Gives the dispatcher the data that has been computed so far. A queued prompt may have the same nodes."""
         found = {}
-        shareable = {*self._plan.shareable, *(self._plan.output_plan or self._plan).shareable}
-        for node in shareable.union(self._plan.list_conditionings()):  # the cluster may yet refuse an encoder
+        for node in {*self._plan.shareable, *(self._plan.output_plan or self._plan).shareable}:
             digest = self._plan.digests[node]
             entry = self._cache.get_local(node) if self._plan.mode is Mode.SHARED else None
             outputs = self._find_local(node) if entry is None else entry.outputs
@@ -576,14 +550,6 @@ def _adopt_outputs(placement: Placement, data: JobData) -> Placement:
     nodes = placement.on_cluster & data.adoptable
     adoptable = frozenset(node for node in nodes if not data.results.is_left_out(node))
     return dataclasses.replace(placement, adoptable=adoptable)
-
-
-def _check_revisions(data: JobData) -> str:
-    """Returns a clause if a job may have used other model files than its prompt would now."""
-    revisions = _ask(lambda: files.read_revisions(data.job.cut.prompt))
-    if revisions is None:
-        return Reason.FILES_UNCONFIRMED(gpu=data.job.gpu)
-    return "" if revisions == data.revisions else Reason.FILE_REPLACED()
 
 
 def _ask(request: Callable[[], T]) -> T | None:

@@ -158,13 +158,12 @@ class Overlay:
             return
         private = copy.copy(public)  # Both share the nodes that are added by expansion.
         private.original_prompt = self._rewritten
-        absent = {node: value for node, value in self._rewritten.items() if _is_absent_encoder(value)}
-        for node, value in {**plan.find_cluster_loaders(self._rewritten), **absent}.items():
+        for node, value in plan.find_cluster_loaders(self._rewritten).items():
             if not self._has_other_class(node):
                 continue
             try:
                 self._loaders[node] = _make_loader(self._original[node], value)
-            except Exception as e:  # A child may lack the class. The cluster's loader then runs under its own name.
+            except Exception as e:  # The cluster's loader then runs under its own name.
                 log.debug("distorch: cannot create %s: %r", graph.describe_node(self._original, node), e)
         self._add_nodes(public)
         self._private = private
@@ -248,19 +247,13 @@ def _take_snapshot(prompt: Prompt) -> dict[str, Any]:
     return {node: (value["class_type"], dict(value["inputs"])) for node, value in prompt.items()}
 
 
-def _is_absent_encoder(node: Node) -> bool:
-    """Such a stand-in runs as the user's loader too, so that a LoRA's model has the same lineage as in ComfyUI."""
-    return bool(node["class_type"] == plan.ABSENT_ENCODER_NODE)
-
-
 def _make_loader(original: Node, replacement: Node) -> Any:
     """Returns an instance of the user's loader that calls the cluster's loader with the replacement's inputs."""
     cls = nodes.NODE_CLASS_MAPPINGS[replacement["class_type"]]
     declared = {name for group in cls.INPUT_TYPES().values() for name in group}
     inputs = {name: value for name, value in replacement["inputs"].items() if name in declared}
     try:
-        if not _is_absent_encoder(replacement):
-            replacement["is_changed"] = [cls.IS_CHANGED(**inputs)]  # ComfyUI would otherwise ask through the hooks.
+        replacement["is_changed"] = [cls.IS_CHANGED(**inputs)]  # ComfyUI would otherwise ask through the hooks.
     except Exception:
         replacement["is_changed"] = [math.nan]  # The loader then runs, and reports the error.
     instance = nodes.NODE_CLASS_MAPPINGS[original["class_type"]]()

@@ -51,10 +51,6 @@ class ReplacedCode:
                     found.update(self._search(label, vars(cls)).replaced)
         return found
 
-    def digest(self) -> str:
-        """Identifies the replaced functions. A job has its own field for the setting."""
-        return graph.digest({**self.describe(), FP16_LABEL: ""})
-
     def _search(self, owner: str, members: Mapping[str, Any]) -> _Search:
         values = list(members.values())
         known = self._searches.get(owner)

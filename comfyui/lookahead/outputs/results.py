@@ -27,7 +27,7 @@ Generators = dict[str, Any]  # The states of the global random generators, by na
 class Conditions(TypedDict):
     """All that decides a node's outputs. A child sends it before they exist, so that no prompt awaits a wrong job."""
 
-    key: lineage.Key  # It is empty if the result has the node's model calls instead of its outputs.
+    key: lineage.Key
     forwarded: dict[str, Link]  # By input: the earlier result of this job whose data it has. See identify_forwarded.
     changes: dict[str, str]  # See Tracer.describe_changes.
     code: dict[str, str]  # See ReplacedCode.describe.
@@ -44,8 +44,6 @@ class Result(TypedDict):
     leaves_state: bool  # It has changed an object or replaced a function, which a later node may notice.
     last_step: list[Any]  # The index, the denoised latent and the step count of its last sampling, if it has one.
     first_steps: FirstSteps | None  # Only a job that tries steps sends them.
-    calls: list[str]  # The names of the results of its model calls, if its conditions have no key.
-    report: dict[str, Any]  # For the line below a sampler.
 
 
 def name_conditions(node: str) -> str:

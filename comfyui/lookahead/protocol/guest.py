@@ -17,7 +17,7 @@ from typing import Any
 
 # Two PCs' packs work together if this is equal. Raise it if a message changes its form or its meaning, or if a
 # guest's results would no longer be ComfyUI's. Other changes at most give a node another key, so it is not adopted.
-PROTOCOL_VERSION = 7
+PROTOCOL_VERSION = 8
 NODES_FILE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "guest_nodes.txt")
 FILE_EXTENSIONS = (".safetensors", ".sft", ".gguf")
 PICKLE_EXTENSIONS = (".bin", ".ckpt", ".pt", ".pth")
@@ -107,7 +107,7 @@ def check_job(job: dict[str, Any], classes: Container[str]) -> None:
         raise Refused(f"a job has more than {MAX_NODES} nodes")
     for node in prompt.values():
         _check_node(node, prompt, classes)
-    for field in ("epoch", "code", "checked_code"):
+    for field in ("epoch", "checked_code"):
         _read(job, field, str)
     for field in ("has_fp16_accumulation", "serves_rows", "warms_up", "tries_steps"):
         _read(job, field, bool)

@@ -9,11 +9,6 @@ from typing import Any, Literal, TypedDict
 
 from ...prompts.graph import Prompt
 
-# A child adds these headers to its requests. They stay in ComfyUI.
-KEY_HEADER = "Distorch-Answer-Key"  # The digest of a forward's request.
-BRANCH_HEADER = "Distorch-Answer-Branch"  # It is set for the forwards of a sampling.
-WITHHOLD_HEADER = "Distorch-Answer-Withheld"  # It is set if the child does not need the answer.
-UNSTORED_HEADER = "Distorch-Answer-Unstored"  # It is set if ComfyUI gets the node's result instead.
 RANDOM_FUNCTIONS = ("rand", "randn")  # These are functions of torch.
 
 
@@ -33,12 +28,11 @@ class Setup(TypedDict):
     secret_files: list[str]
     own_pack: str
     lowers_integrity: bool
-    certificate: str
     package: str  # The module name of the folder lookahead.
     scratch: str
     environment: dict[str, str]  # ComfyUI's variables at the start of a child in its PC. A guest has none.
     kernel_cache: str  # It is set for a direct child in ComfyUI's PC, in which Triton and Inductor may start compilers.
-    is_direct: bool
+    owns_gpu: bool  # Otherwise it prepares a guest's data, on the CPU.
     gpu_uuid: str  # A direct child opens this GPU. It is empty for a guest on a PC without a GPU.
     fast: list[str] | None  # The values of --fast, if they are not those of argv.
 
@@ -66,11 +60,8 @@ class JobRequest(TypedDict):
     targets: list[str]
     extra_data: dict[str, Any]
     inputs: list[str]  # The digests of its Inputs, including those that the child has kept from its last job.
-    own_model_bytes: int
-    gpu_bytes: int  # Its first cap on ComfyUI's GPU.
-    replica: str  # The replica that must compute its forwards, or "" if its loaders choose the GPU.
     sampled: list[str]  # The nodes whose outputs must not stay in the child's cache.
-    final: dict[str, str]  # The nodes whose outputs the job does not need, each with a name for its kind of work.
+    final: list[str]  # The nodes whose outputs the job does not need.
     saving: list[str]  # The nodes that may save into the scratch folder.
     unexpandable: list[str]
     serves_rows: bool  # It computes rows of ComfyUI's steps instead of its sampling. See child/row_server.py.
@@ -79,12 +70,10 @@ class JobRequest(TypedDict):
     source_files: dict[str, str]  # The digests of the sender's ComfyUI, for a guest with another version.
     checked_code: str  # KernelsChecked.code of its GPU's stored pass. A child with other code first checks that GPU.
     adoptable: list[str] | None  # It sends the results of the costly ones. With None, it observes no node.
-    code: str  # A digest of the functions that ComfyUI's packs have replaced. See ReplacedCode.
     exported: dict[str, list[int]]  # If adoptable is set: the nodes and sockets that nodes outside the job receive.
     skipped_loaders: list[str]  # Those among adoptable that ComfyUI must not run. See job_data/sole_copies.py.
     gpu_model: str  # That of ComfyUI's GPU, if adoptable is set. See memory.identify_gpu_model.
     has_fp16_accumulation: bool  # In ComfyUI's process, if adoptable is set.
-    expects_replay: bool  # If so, ComfyUI uses the answers to a decoder's forwards, and needs no result of it.
     returned: dict[str, list[int]]  # The nodes and sockets whose outputs it sends at its end. See name_outputs.
     direct_children: int  # So many share ComfyUI's limit for pinned RAM with it.
     copy_growth_bytes: int | None  # See driver/job_data/weight_copies.py.
@@ -127,7 +116,6 @@ class GuestJob(TypedDict):
     source_files: dict[str, str]
     checked_code: str
     adoptable: list[str] | None
-    code: str
     exported: dict[str, list[int]]
     skipped_loaders: list[str]
     has_fp16_accumulation: bool
@@ -154,19 +142,16 @@ class Watch(TypedDict):
     id: int
 
 
-class RequestError(TypedDict):
+class ReplyError(TypedDict):
     text: str
-    code: str
-    details: Any
-    is_unreachable: bool
 
 
 class Reply(TypedDict):
-    """Its payload is the cluster's answer to a Request, the numbers of a Draw, or the next rows after a RowsAnswer."""
+    """Its payload is the numbers of a Draw, or the next rows after a RowsAnswer."""
 
     type: Literal["reply"]
     call: int
-    error: RequestError | None
+    error: ReplyError | None
 
 
 ToChild = Input | JobRequest | Unload | Cancel | Watch | Reply
@@ -256,25 +241,6 @@ class Step(TypedDict):
     node: str
 
 
-class Memory(TypedDict):
-    type: Literal["memory"]
-    id: int
-    gpu_bytes: int
-
-
-class Request(TypedDict):
-    """Its payload is the body of a request to the cluster."""
-
-    type: Literal["request"]
-    id: int
-    call: int
-    method: str
-    path: str
-    headers: dict[str, str]
-    timeout: float
-    patience: float
-
-
 class Draw(TypedDict):
     """Asks for random numbers from ComfyUI's GPU. Its payload is the state of the generator.
 
@@ -317,25 +283,12 @@ class ResultPart(TypedDict):
     is_reusable: bool  # The child may keep this result for later jobs, and then does not send it again.
 
 
-class ReplayNeeded(TypedDict):
-    """A forward of the job belongs to no node with a result."""
-
-    type: Literal["replay"]
-    id: int
-    reason: str  # Completes "because of".
-
-
 class Discarded(TypedDict):
     """The job leaves a decoding to ComfyUI."""
 
     type: Literal["discarded"]
     id: int
     reason: str  # A clause.
-
-
-class Abort(TypedDict):
-    type: Literal["abort"]
-    call: int
 
 
 class CheckResult(TypedDict):
@@ -391,5 +344,5 @@ class End(TypedDict):
 
 
 AboutNode = Active | Progress | Step | NodeState | ResultPart | CodeExecuted
-AboutJob = AboutNode | Memory | ReplayNeeded | Discarded | CheckResult | Computed | End
-FromChild = Importing | Ready | StartFailed | Unloaded | Abort | Draw | RowsAnswer | Request | KernelsChecked | AboutJob
+AboutJob = AboutNode | Discarded | CheckResult | Computed | End
+FromChild = Importing | Ready | StartFailed | Unloaded | Draw | RowsAnswer | KernelsChecked | AboutJob

@@ -51,7 +51,6 @@ FEATURES_OF_SWITCH = (
     Feature.LOOKAHEAD,
     Feature.NODE_OUTPUTS,
     Feature.BUFFER_RELEASE,
-    Feature.VRAM_HEADROOM,
 )
 
 

@@ -1,18 +1,12 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The memory that children take from ComfyUI's PC.
-
-A relaying one has a context on ComfyUI's GPU, where its sampler computes.
-"""
+"""The memory that children take from ComfyUI's PC."""
 
 from __future__ import annotations
 
-import functools
-import logging
 import sys
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections.abc import Callable
 
 import comfy.model_management
 import comfy.system_memory
@@ -21,53 +15,12 @@ import torch
 
 from ....cluster import memory_size
 from ....host import commit_limit
-from ...core.retries import caps
 from ..execution_thread import ExecutionThread
 
-log = logging.getLogger("distorch")
-
 CONTEXT_BYTES = 512 << 20  # an estimate of a GPU context with its kernels
-LATENT_COPIES = 24  # in float32, that a multistep sampler with two conditions may hold at once
-CONDITIONING_COPIES = 4
-MAX_INPUT_DEPTH = 8
-FREE_FLAG = "distorch_free_bytes"  # in ComfyUI's queue; its execution thread frees that much GPU memory
-DYNAMIC_HEADROOM_BYTES = 256 << 20  # that dynamic VRAM leaves unused without --reserve-vram
-START_BYTES = CONTEXT_BYTES + caps.WORKING_BYTES + DYNAMIC_HEADROOM_BYTES  # that ComfyUI frees for a child
 USUAL_RAM_BYTES = 1 << 30  # of a child, until one has reported its own
 RESULT_RAM_SHARE = 1 / 8
 SPARE_RAM_BYTES = 1 << 30  # that must remain available beside a child
-
-
-def count_gpu_bytes(own_model_bytes: int, inputs: Any = None) -> int:
-    """Returns how much GPU memory a job may allocate while it runs a node with these inputs."""
-    return caps.count_base_bytes(own_model_bytes) + sum(_count_input_bytes(inputs, 0, 0))
-
-
-def _count_input_bytes(value: Any, copies: int, depth: int) -> Iterator[int]:
-    """Yields the GPU memory for each tensor of a latent or a conditioning. Images stay in RAM."""
-    if depth > MAX_INPUT_DEPTH:
-        return
-    if isinstance(value, torch.Tensor):
-        yield copies * value.numel() * torch.float32.itemsize
-    elif isinstance(value, dict):
-        for key, inner in value.items():
-            yield from _count_input_bytes(inner, LATENT_COPIES if key == "samples" else copies, depth + 1)
-    elif isinstance(value, (list, tuple)):
-        is_conditioning = len(value) == 2 and isinstance(value[0], torch.Tensor) and isinstance(value[1], dict)
-        for inner in value:
-            yield from _count_input_bytes(inner, CONDITIONING_COPIES if is_conditioning else copies, depth + 1)
-    elif attributes := getattr(value, "__dict__", None):  # a guider, or a latent with both video and audio
-        yield from _count_input_bytes(attributes.get("original_conds"), CONDITIONING_COPIES, depth + 1)
-        yield from _count_input_bytes(attributes.get("tensors"), copies, depth + 1)
-
-
-def limit_own_gpu_memory(limit_bytes: int) -> None:
-    """Makes a child run out of memory before it takes more than ComfyUI has reserved."""
-    device = comfy.model_management.get_torch_device()
-    if device.type == "cuda":
-        torch.cuda.set_per_process_memory_fraction(
-            min(1.0, limit_bytes / comfy.model_management.get_total_memory(device)), device
-        )
 
 
 def measure_own_ram() -> int:
@@ -146,34 +99,13 @@ def find_commit_shortage(file_bytes: int, read_gpu_bytes: Callable[[], int]) -> 
 
 
 class Budget:
-    """Decides whether another child fits, and keeps ComfyUI's models out of the children's GPU memory."""
+    """Decides whether another child fits, and divides the pinned RAM."""
 
     def __init__(self) -> None:
         self.child_ram_bytes = USUAL_RAM_BYTES
         self.execution_thread = ExecutionThread()
         self._pinned_limit = PinnedLimit()
         self._direct_children = 0
-        self._reserved_bytes = 0
-        self._headroom_bytes = 0
-
-    @functools.cached_property
-    def _has_gpu(self) -> bool:
-        """ComfyUI-MultiGPU replaces this function by one that searches for modules in each call."""
-        return bool(comfy.model_management.get_torch_device().type != "cpu")
-
-    def reserve(self, starting: int, children: int, job_bytes: int) -> None:
-        """Applies from ComfyUI's next load of a model.
-
-        The context of a child that has started is no longer free memory.
-        """
-        if self._has_gpu:
-            wanted = starting * CONTEXT_BYTES + children * job_bytes
-            comfy.model_management.EXTRA_RESERVED_VRAM += wanted - self._reserved_bytes
-            self._reserved_bytes = wanted
-            headroom = children * (CONTEXT_BYTES + job_bytes)
-            if headroom != self._headroom_bytes and has_dynamic_vram():
-                self._headroom_bytes = headroom
-                _set_dynamic_headroom(headroom)
 
     def share_pinned_ram(self, direct_children: int) -> None:
         self._pinned_limit.share(direct_children)
@@ -192,52 +124,3 @@ class Budget:
 
 def has_dynamic_vram() -> bool:
     return bool(getattr(sys.modules.get("comfy.memory_management"), "aimdo_enabled", False))
-
-
-def _set_dynamic_headroom(extra_bytes: int) -> None:
-    """Does what a larger --reserve-vram does.
-
-    This limit counts only ComfyUI's own memory, and applies from its next allocation.
-    """
-    library = getattr(sys.modules.get("comfy_aimdo.control"), "lib", None)
-    if set_headroom := getattr(library, "set_simple_vram_headroom", None):
-        gibibytes = sys.modules["comfy.cli_args"].args.reserve_vram
-        set_headroom((DYNAMIC_HEADROOM_BYTES if gibibytes is None else int(gibibytes * (1 << 30))) + extra_bytes)
-
-
-def is_gpu_full() -> bool:
-    device = comfy.model_management.get_torch_device()
-    if device.type == "cpu":
-        return False
-    free, cached = comfy.model_management.get_free_memory(device, torch_free_too=True)
-    return bool(free - cached < CONTEXT_BYTES + caps.WORKING_BYTES)  # Another process cannot use PyTorch's cache.
-
-
-def ask_for_space(queue: Any) -> None:
-    """Has an idle ComfyUI evict enough weights for a child."""
-    queue.set_flag(FREE_FLAG, START_BYTES)
-
-
-def evict_weights(needed_bytes: int = START_BYTES) -> None:
-    """Only ComfyUI's execution thread may call it, between two nodes."""
-    comfy.model_management.free_memory(needed_bytes, comfy.model_management.get_torch_device())
-    comfy.model_management.soft_empty_cache()
-
-
-def free_on_request(queue: Any) -> None:
-    """Has ComfyUI's execution thread evict weights between two prompts when FREE_FLAG is set.
-
-    An idle ComfyUI keeps its weights on the GPU. Dynamic VRAM too evicts them only for its own allocations.
-    """
-    get_flags = queue.get_flags
-
-    def get_flags_and_evict(reset: bool = True) -> dict[str, Any]:
-        flags: dict[str, Any] = get_flags(reset)
-        if reset and FREE_FLAG in flags:
-            try:
-                evict_weights(flags[FREE_FLAG])
-            except Exception:  # it would end ComfyUI's execution thread
-                log.exception("distorch: cannot free GPU memory for the child process")
-        return flags
-
-    queue.get_flags = get_flags_and_evict

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The results of one job's nodes. They are stored in parts, beside the answers to its forwards."""
+"""The results of one job's nodes. They are stored in parts."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ class NodeResults:
             reader.feed(body)
         else:
             is_shared = message["is_reusable"] and message["is_last"] and not message["number"]
-            self._answers.add(_name_part(name, message["number"]), body, None, 0.0, 0.0, is_shared)
+            self._answers.add(_name_part(name, message["number"]), body, is_shared)
         self._sizes.setdefault(name, []).append(len(body))
         if message["is_last"]:
             self._complete.add(name)
@@ -112,8 +112,7 @@ class NodeResults:
         """
         device = comfy.model_management.get_torch_device()
         if len(self._sizes.get(name, ())) < 2:
-            found = self._answers.find(_name_part(name, 0), lambda fill, size: values.read(fill, size, device))
-            return found and found[1]
+            return self._answers.find(_name_part(name, 0), lambda fill, size: values.read(fill, size, device))
         if name not in self._complete:
             return None
         try:

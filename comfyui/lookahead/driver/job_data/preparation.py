@@ -11,18 +11,13 @@ from collections.abc import Callable, Sequence
 
 import folder_paths
 
-from ....endpoint import demo_model
-from ....endpoint import state as endpoint_state
-from ....errors import ClusterError
 from ....prompts import graph
 from ....prompts.job_planner import WEIGHT_TYPES
-from ....prompts.plan import Mode
 from ...core import events
 from ...core.actions import PrepareJob
 from ...core.gpus import GPU
 from ...core.timing.pace import Change
 from ...core.workers.job import Job, Purpose
-from ...outputs.replaced_code import ReplacedCode
 from ...protocol import payload
 from ...protocol.messages import JobRequest
 from ..checks import Checks
@@ -44,20 +39,17 @@ class JobData:
     answers: Answers = dataclasses.field(default_factory=Answers)
     results: NodeResults | None = None  # It is set if the job sends the results of nodes.
     rows: RowExchange = dataclasses.field(default_factory=RowExchange)  # Only a job that shares steps uses it.
-    revisions: dict[str, str] = dataclasses.field(default_factory=dict)  # Of the cluster's files, before its start.
     request: JobRequest | None = None  # It is set from the job's preparation until it is sent.
     payloads: requests.Payloads = dataclasses.field(default_factory=dict)
     child: int = 0  # The core's id of the child to which it was sent.
     skipped_loaders: frozenset[str] = frozenset()  # See SoleCopies.choose.
-    is_replayed: bool = False  # Its request expects a replay.
     is_void: bool = False  # Its GPU has failed the built-in check, so its results are ignored.
     is_lent: bool = False  # See Effects.accompany_readiness.
 
     @property
     def adoptable(self) -> frozenset[str]:
-        """The nodes whose results the job may send. A replay decodes from the answer to the decoder's forward."""
-        plan = self.job.own_plan
-        return (plan.adoptable | self.skipped_loaders) - (plan.sampled - plan.samplers if self.is_replayed else set())
+        """The nodes whose results the job may send."""
+        return self.job.own_plan.adoptable | self.skipped_loaders
 
 
 class Preparer:
@@ -65,8 +57,6 @@ class Preparer:
 
     def __init__(self, checks: Checks, read_gpus: Callable[[], Sequence[GPU]]) -> None:
         self.sole_copies = SoleCopies()
-        self.code_before_prompt = ""  # It is set while a prompt runs, whose nodes may replace functions for a moment.
-        self._code = ReplacedCode()
         self._checks = checks
         self._read_gpus = read_gpus
         self._epoch = 0
@@ -85,18 +75,17 @@ class Preparer:
             self._parts = RecentParts()
             self.forget_payloads()
         try:
-            if job.is_direct and (obstacle := self._find_direct_obstacle(job)):
-                return events.JobNotPrepared(job.id, obstacle, needs_agent=True)
+            if obstacle := self._find_direct_obstacle(job):
+                return events.JobNotPrepared(job.id, obstacle, is_refused=True)
             if job.purpose is Purpose.READINESS:
                 return self._prepare_readiness(job, data)
-            if job.purpose in (Purpose.LOADERS, Purpose.PRELOAD):
+            if job.purpose is Purpose.PRELOAD:
                 data.request = requests.make_bare_request(job, job.cut.prompt, job.cut.targets)
                 data.request["epoch"] = str(action.epoch)
                 return events.JobPrepared(job.id)
             return self._prepare_workflow(action, data)
         except Exception as error:  # A check reads the code of other packs, and the job's child must not stay reserved.
-            is_passing = job.purpose is Purpose.READINESS and isinstance(error, ClusterError)
-            failure = None if is_passing else job_errors.describe_refusal(error, job.item.prompt)
+            failure = job_errors.describe_refusal(error, job.item.prompt)
             return events.JobNotPrepared(job.id, str(error) or type(error).__name__, failure)
 
     def _find_direct_obstacle(self, job: Job) -> str:
@@ -119,49 +108,30 @@ class Preparer:
         )
 
     def _prepare_readiness(self, job: Job, data: JobData) -> events.Event:
-        if not job.is_direct and not demo_model.has_free_memory(endpoint_state.cluster.client(), job.gpu):
-            return events.JobNotPrepared(job.id, "", is_gpu_full=True)
-        prompt = readiness_job.DIRECT_PROMPT if job.is_direct else readiness_job.make_prompt(job.excludes)
-        data.request = requests.make_bare_request(job, prompt, [readiness_job.TARGET])
+        data.request = requests.make_bare_request(job, readiness_job.DIRECT_PROMPT, [readiness_job.TARGET])
         data.request["epoch"] = f"readiness {job.id}"  # The child's cache would otherwise answer without the GPU.
-        if job.is_direct:  # The smoke test has ComfyUI adopt the result.
-            data.request["sampled"] = [readiness_job.KERNELS, readiness_job.TARGET]
-            data.request["adoptable"] = [readiness_job.KERNELS]
-            data.request["returned"] = {readiness_job.KERNELS: [0]}
-            data.request["expects_replay"] = False
-            data.answers = Answers(folder_paths.get_temp_directory(), RecentParts(), {}, memory.measure_result_ram())
-            data.results = NodeResults(data.answers)
+        data.request["sampled"] = [readiness_job.KERNELS, readiness_job.TARGET]
+        data.request["adoptable"] = [readiness_job.KERNELS]  # The smoke test has ComfyUI adopt the result.
+        data.request["returned"] = {readiness_job.KERNELS: [0]}
+        data.answers = Answers(folder_paths.get_temp_directory(), spare_ram_bytes=memory.measure_result_ram())
+        data.results = NodeResults(data.answers)
         return events.JobPrepared(job.id)
 
     def _prepare_workflow(self, action: PrepareJob, data: JobData) -> events.Event:
         job = action.job
-        data.revisions = files.read_revisions(job.cut.prompt)
-        if job.plan.moves:
-            files.check_copies(job.cut.prompt)
         if job.purpose is not Purpose.CHECK:
             request, data.payloads = requests.make_request(job, action.sent, self._payloads)
             data.skipped_loaders = self.sole_copies.choose(job)
-            data.is_replayed = request["expects_replay"]
-            # Another GPU rounds an encoding differently, although its key is the same.
-            scope = (
-                {**data.revisions, "": f"{job.gpu} {job.is_direct}"}
-                if job.plan.mode is Mode.OTHER_PCS
-                else data.revisions
-            )
-            data.answers = Answers(folder_paths.get_temp_directory(), self._parts, scope, memory.measure_result_ram())
-            if job.plan.mode is Mode.OTHER_PCS and job.purpose.has_results:
+            data.answers = Answers(folder_paths.get_temp_directory(), self._parts, job.gpu, memory.measure_result_ram())
+            if job.purpose.has_results:
                 request["adoptable"] = sorted(data.adoptable)
                 request["skipped_loaders"] = sorted(data.skipped_loaders)
-                request["code"] = self.code_before_prompt or self._code.digest()
                 data.results = NodeResults(data.answers)
         elif completed := self._checks.complete_request(job, requests.make_request(job, {}, payload.Cache())[0]):
             request, data.payloads = completed
         else:
             return events.JobNotPrepared(job.id, "")
-        # RecentParts has an earlier job's encodings only for the same files,
-        # so the child must not keep them for others.
-        revisions = sorted(set(data.revisions.values())) if job.plan.mode is Mode.OTHER_PCS else []
-        request["epoch"] = " ".join([str(action.epoch), *revisions])
+        request["epoch"] = str(action.epoch)
         request["checked_code"] = self._checks.find_checked_code(job.gpu)
         data.request = request
         return events.JobPrepared(job.id)

@@ -1,26 +1,19 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The prompt of the readiness job, and its nodes.
-
-It runs two steps of the demo model, which every agent has built in, or a direct child's kernels.
-"""
+"""The prompt of the readiness job, and its nodes. It runs a worker's kernels without a model file."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from typing import Any
 
 import comfy.ldm.modules.attention
 import comfy.model_management
 import torch
 
-from .... import demo
-from ....prompts import moves
 from ....prompts.graph import Prompt
 
 CHECK_NODE = "DistorchCheckFinite"
-MODEL_FILE = "distorch_demo.safetensors"
 MODEL_TYPE = "DISTORCH_TEST_MODEL"
 HEAD_WIDTH = 128  # Every attention kernel supports it.
 KERNELS = "kernels"
@@ -53,7 +46,7 @@ class TestModel(_TestNode):
 
 
 class TestKernels(_TestNode):
-    """Runs the kernels of a sampling, because a direct child has no built-in model."""
+    """Runs the kernels of a sampling."""
 
     INPUTS = {"model": (MODEL_TYPE,), "steps": ("INT",)}
     RETURN_TYPES = ("LATENT",)
@@ -84,35 +77,3 @@ class CheckFinite(_TestNode):
 
 # Each child has these, and so has ComfyUI while its smoke test is due.
 NODE_CLASSES: dict[str, type] = {f"Distorch{cls.__name__}": cls for cls in (TestModel, TestKernels, CheckFinite)}
-
-
-def make_prompt(excludes: Collection[str]) -> Prompt:
-    """Returns the prompt for the one PC that excludes leaves."""
-    loader = {
-        "model": MODEL_FILE,
-        "dtype": "default",
-        "virtual_vram_gb": 0.0,
-        "allocation": "",
-        "excludes": "\n".join(excludes),
-    }
-    sampler = {
-        "model": ["model", 0],
-        "positive": ["guidance", 0],
-        "negative": ["text", 0],
-        "latent_image": ["latent", 0],
-        "seed": 0,
-        "steps": 2,
-        "cfg": 1.0,
-        "sampler_name": "euler",
-        "scheduler": "simple",
-        "denoise": 1.0,
-    }
-    nodes = {
-        "model": (moves.MODEL_LOADER, loader),
-        "text": ("DistorchDemoText", {"prompt": demo.EXAMPLE}),
-        "guidance": ("FluxGuidance", {"conditioning": ["text", 0], "guidance": 3.5}),
-        "latent": ("EmptySD3LatentImage", {"width": 128, "height": 128, "batch_size": 1}),
-        "sampler": ("KSampler", sampler),
-        TARGET: (CHECK_NODE, {"latent": ["sampler", 0]}),
-    }
-    return {node: {"class_type": name, "inputs": inputs} for node, (name, inputs) in nodes.items()}

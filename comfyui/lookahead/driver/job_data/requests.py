@@ -7,9 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ....prompts import graph, moves, plan
+from ....prompts import graph, plan
 from ....prompts.graph import Prompt
-from ....prompts.plan import Mode
 from ...core.queued import Outputs
 from ...core.timing.pace import Change
 from ...core.workers.job import Job, Purpose
@@ -19,8 +18,6 @@ from ...protocol.messages import JobRequest
 from ..hardware import memory
 
 SHARED_KEYS = ("extra_pnginfo",)  # Nodes read these keys of extra_data. The others may hold a user's credentials.
-# No node gets this input. Two of the user's loaders may have one replacement, but their models have other keys.
-USERS_LOADER_INPUT = "distorch_users_loader"
 
 Payloads = dict[str, bytes]  # By the digests of their content.
 
@@ -28,7 +25,6 @@ Payloads = dict[str, bytes]  # By the digests of their content.
 def make_bare_request(job: Job, prompt: Prompt, targets: list[str]) -> JobRequest:
     """Returns a request that only runs some nodes. The sender sets its epoch, its inputs and its limits."""
     item = job.item
-    is_observed = item.plan.mode is Mode.OTHER_PCS and job.purpose not in (Purpose.LOADERS, Purpose.READINESS)
     # The copies matter, because ComfyUI's execution thread may add keys to the nodes meanwhile.
     original = {node: value.copy() for node, value in (item.prompt or prompt).items()}
     for value in original.values():
@@ -42,11 +38,8 @@ def make_bare_request(job: Job, prompt: Prompt, targets: list[str]) -> JobReques
         "targets": targets,
         "extra_data": {key: item.extra_data[key] for key in SHARED_KEYS if key in item.extra_data},
         "inputs": [],
-        "own_model_bytes": item.plan.own_model_bytes,
-        "gpu_bytes": 0,
-        "replica": "",
         "sampled": [],
-        "final": {},
+        "final": [],
         "saving": [],
         "unexpandable": [],
         "serves_rows": job.purpose is Purpose.ROWS,
@@ -54,13 +47,11 @@ def make_bare_request(job: Job, prompt: Prompt, targets: list[str]) -> JobReques
         "tries_steps": job.tries_steps,
         "source_files": {},
         "checked_code": "",
-        "adoptable": [] if is_observed else None,
-        "code": "",
+        "adoptable": [],
         "exported": {},
         "skipped_loaders": [],
         "gpu_model": "",
         "has_fp16_accumulation": replaced_code.has_fp16_accumulation(),
-        "expects_replay": True,
         "returned": {job.returned[0]: [job.returned[1]]} if job.returned else {},
         "direct_children": 0,
         "copy_growth_bytes": None,
@@ -78,22 +69,16 @@ def make_request(job: Job, sent: Mapping[str, Outputs], encoder: payload.Cache) 
         prompt[node] = graph.with_inputs(prompt[node], {"digest": digest})
         payloads[digest] = data
     encoder.keep_only(payloads)
-    for node in planned.moves.keys() & plan.find_cluster_loaders(prompt).keys():
-        prompt[node] = moves.place_loader(prompt[node], job.excludes, is_shared=planned.mode is Mode.SHARED)
-        if planned.mode is Mode.OTHER_PCS:
-            prompt[node] = graph.with_inputs(prompt[node], {USERS_LOADER_INPUT: planned.digests[node]})
     links = {node: list(graph.links(value).values()) for node, value in prompt.items()}
     model_users = [node for node in prompt if not planned.objects.isdisjoint(links[node])]
     sources = {source for listed in links.values() for source, _ in listed}
     unused = (node for node in job.cut.targets if node not in sources and node not in planned.loaders)
     request = make_bare_request(job, prompt, job.cut.targets)
-    request["replica"] = "" if planned.mode is Mode.OTHER_PCS else job.gpu
     request["sampled"] = sorted(planned.sampled & prompt.keys())
-    request["final"] = {node: f"{planned.kind} {node}" for node in unused if planned.classes[node].is_pure}
+    request["final"] = [node for node in unused if planned.classes[node].is_pure]
     request["saving"] = [node for node in prompt if planned.classes[node].is_output and node not in model_users]
-    request["unexpandable"] = model_users if planned.moves else []
-    if planned.mode is Mode.OTHER_PCS and job.purpose.has_results:
-        request["expects_replay"] = bool(job.replay_reason)
+    request["unexpandable"] = model_users
+    if job.purpose.has_results:
         request["exported"] = _list_exported(job)
         request["gpu_model"] = memory.identify_gpu_model()
     return request, payloads

@@ -148,10 +148,7 @@ def identify(node: graph.Node) -> list[str]:
 
 
 def read_revisions(prompt: graph.Prompt) -> dict[str, str]:
-    """Asks the cluster for the state of the files of each of the pack's loaders. It raises ClusterError.
-
-    The digest of a request has only a sample of each file, so a job's answers are valid only while these stay equal.
-    """
+    """Asks the cluster for the state of the files of each of the pack's loaders. It raises ClusterError."""
 
     def read(node: graph.Node) -> str:
         inputs = {name: value for name, value in node["inputs"].items() if not graph.is_link(value)}

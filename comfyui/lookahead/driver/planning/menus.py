@@ -22,7 +22,6 @@ import nodes
 from .... import connection
 from ....endpoint import state as endpoint_state
 from ....prompts import moves
-from ...core.options import UNCHOSEN
 from .. import settings
 from . import menu_folders
 
@@ -77,7 +76,7 @@ class Menus:
     def _is_enabled(self) -> bool:
         current = settings.read(self._settings)
         self._settings = current
-        return current.uses_other_gpus and current.route != UNCHOSEN and connection.given()
+        return current.uses_other_gpus and connection.given()
 
     def _add_names(self, loader: str, folders: Mapping[str, str], name: str, options: Sequence[Any]) -> list[Any]:
         """Returns an input's own options, followed by the other PCs' files with this system's separator."""

@@ -84,8 +84,7 @@ class Plans:
         catalog = self.find_catalog(rules)
 
         def make(mode: Mode) -> Plan:
-            refused = rules.refused_loaders
-            made = planner.make_plan(entry.prompt, entry.outputs, catalog, mode, refused, rules.failing_classes)
+            made = planner.make_plan(entry.prompt, entry.outputs, catalog, mode, rules.failing_classes)
             key = version_keys.make_key(made.output_plan) if made.output_plan else ""
             return dataclasses.replace(made, version_key=key)
 

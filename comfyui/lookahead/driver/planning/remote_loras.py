@@ -29,8 +29,8 @@ class _Path(str):
     name: str
 
 
-def install(is_child: bool = False) -> None:
-    """Call it before the hooks that run nodes outside their turn. A child reads the list that ComfyUI has stored."""
+def install() -> None:
+    """Call it before the hooks that run nodes outside their turn."""
     original = execution.get_output_data
 
     @functools.wraps(original)
@@ -38,8 +38,6 @@ def install(is_child: bool = False) -> None:
         prompt_id: str, unique_id: str, obj: Any, input_data_all: Any, *args: Any, **kwargs: Any
     ) -> Any:
         is_loader = any(type(obj) is nodes.NODE_CLASS_MAPPINGS.get(name) for name in moves.LORA_LOADERS)
-        if is_loader and is_child:
-            endpoint_state.remote_files.load()
         is_loading = is_loader and any(map(_is_remote, input_data_all.get(moves.LORA_INPUT, ())))
         if is_loading:
             _override_files()

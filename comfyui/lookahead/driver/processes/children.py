@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The running child processes. It turns their messages into events, and stores the answers to their forwards."""
+"""The running child processes. It turns their messages into events, and stores their results."""
 
 from __future__ import annotations
 
@@ -17,13 +17,11 @@ import comfy.model_management
 import folder_paths
 
 from ....cluster import memory_size
-from ....endpoint import state as endpoint_state
-from ....errors import ClusterError
 from ...core import events
 from ...core.actions import StartChild, StopChild
 from ...core.retries import failures
 from ...core.workers import pool
-from ...core.workers.job import ClusterFault, Purpose
+from ...core.workers.job import Purpose
 from ...protocol import messages
 from .. import settings
 from ..checks import Checks
@@ -34,7 +32,6 @@ from ..planning import catalog
 from .child_reports import ChildReports
 from .noise import Noise
 from .process import Child
-from .relay import is_outage
 
 log = logging.getLogger("distorch")
 
@@ -70,7 +67,7 @@ class Children:
         running = dict(self._running).items()
         return {
             child_id: events.ChildStatus(
-                child.awaits_cluster, tuple(child.output), child.read_cpu_seconds(), child.awaits_comfyui
+                output=tuple(child.output), cpu_seconds=child.read_cpu_seconds(), awaits_comfyui=child.awaits_comfyui
             )
             for child_id, child in running
         }
@@ -86,17 +83,12 @@ class Children:
         on_message = functools.partial(self._receive, action.child)
         on_exit = functools.partial(self._note_exit, action.child)
         try:
-            find_client = endpoint_state.cluster.client
-            setup = settings.describe_comfyui(
-                known, find_client().connection.ca, action.lowers_integrity, action.gpu_uuid
-            )
+            setup = settings.describe_comfyui(known, action.lowers_integrity, action.gpu_uuid)
             if action.gpu_uuid:
                 self._direct_uuids[action.child] = action.gpu_uuid
-            self._running[action.child] = Child(
-                setup, folder_paths.get_temp_directory(), find_client, on_message, on_exit
-            )
+            self._running[action.child] = Child(setup, folder_paths.get_temp_directory(), on_message, on_exit)
             self.reports.wake()
-        except (ClusterError, OSError) as error:
+        except OSError as error:
             failure = failures.Failure(failures.START, pool.START_SUMMARIES[failures.START], str(error))
             self._post(events.ChildStartFailed(action.child, failure))
 
@@ -122,10 +114,6 @@ class Children:
             self.note_rows(message, body, child.send)
         elif message["type"] == "checked":
             self.note_kernel_check(child.gpu, message)
-        elif message["type"] == "abort":
-            child.relay.cancel(message["call"])
-        elif message["type"] == "request":
-            child.relay.start(message, body, functools.partial(self._keep_answer, message["id"]))
         elif message["type"] == "importing":
             self._post(events.ChildImporting(child_id, message["pack"]))
         elif message["type"] == "ready":
@@ -167,8 +155,6 @@ class Children:
         elif message["type"] == "step":
             if (data := self._find_usable(message["id"])) and data.results is not None:
                 data.results.note_step(message, body)
-        elif message["type"] == "replay":
-            self._post(events.ReplayNeeded(message["id"], message["reason"]))
         elif message["type"] == "discarded":
             self._post(events.ResultDiscarded(message["id"], message["reason"]))
         elif message["type"] == "progress":
@@ -177,8 +163,6 @@ class Children:
             self._post(events.JobStepped(message["id"], message["node"], message["value"], message["total"]))
         elif message["type"] == "computed":
             self._post(events.JobComputed(message["id"]))
-        elif message["type"] == "memory":
-            self._post(events.JobMemoryRaised(message["id"], message["gpu_bytes"]))
         elif message["type"] == "repeated":
             self._note_check_result(message)
         elif message["type"] == "end":
@@ -215,20 +199,3 @@ class Children:
         if data := self._jobs.get(message["id"]):
             self._post(events.CheckAnswered(message["id"]))
             self._checks.conclude(data.job.subject, message)
-
-    def _keep_answer(
-        self, job_id: int, key: str, answer: bytes | ClusterError, branch: int | None, begin: float, end: float
-    ) -> None:
-        data = self._jobs.get(job_id)
-        if data is None:
-            return
-        fault = ClusterFault.NONE
-        storage_error = ""
-        if isinstance(answer, ClusterError):
-            fault = ClusterFault.OUTAGE if is_outage(answer) else ClusterFault.REFUSAL
-        elif data.job.purpose.is_for_prompt and answer:
-            try:
-                data.answers.add(key, answer, branch, begin, end)
-            except OSError as error:
-                storage_error = str(error)
-        self._post(events.AnswerReceived(job_id, data.answers.size, fault, storage_error))

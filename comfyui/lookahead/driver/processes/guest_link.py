@@ -131,7 +131,7 @@ class Link:
             self._on_message(self, _parse_unloaded(message), b"")
         elif kind == "checked":
             self._on_message(self, _parse_check(message), b"")
-        elif kind not in ("abort", "heartbeat"):
+        elif kind != "heartbeat":
             self._check_report(message)
             self._on_message(self, message, payload)
         return None

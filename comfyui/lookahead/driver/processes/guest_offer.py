@@ -32,7 +32,7 @@ def write_with_all_packs() -> None:
 
 def write(known: Catalog) -> None:
     """Call it after ComfyUI has imported its packs. The file allows nothing by itself."""
-    setup = settings.describe_comfyui(known, "")
+    setup = settings.describe_comfyui(known)
     # The agent adds its own secrets, which lie beside the model copies.
     setup["secret_files"] = [*connection.list_secret_files(), str(marker.find_kernels_folder())]
     variables = {name: os.environ[name] for name in VARIABLES if name in os.environ} | process.VARIABLES
@@ -44,4 +44,4 @@ def write(known: Catalog) -> None:
     try:
         private_file.write(path, text)
     except OSError as error:
-        log.debug("distorch: cannot write %s, so other PCs' jobs use the agent's own code: %s", path, error)
+        log.debug("distorch: cannot write %s, so this PC takes no jobs of other PCs: %s", path, error)

@@ -38,7 +38,7 @@ def make_data_request(request: JobRequest, plan: Plan) -> JobRequest | None:
         "targets": nodes,
         "returned": {node: sorted(plan.shareable[node]) for node in nodes},
         "sampled": [],
-        "final": {},
+        "final": [],
         "adoptable": None,
     }
 
@@ -130,7 +130,6 @@ def make_job(
         "warms_up": request["warms_up"],
         "tries_steps": request["tries_steps"],
         "adoptable": None if adoptable is None else [node for node in adoptable if node in prompt],
-        "code": request["code"],
         "exported": {node: sockets for node, sockets in request["exported"].items() if node in prompt},
         "skipped_loaders": request["skipped_loaders"],
         "has_fp16_accumulation": request["has_fp16_accumulation"],

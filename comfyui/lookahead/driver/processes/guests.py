@@ -17,9 +17,10 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from ....endpoint import faults
 from ....endpoint import guest as guest_routes
 from ....endpoint import state as endpoint_state
-from ....errors import ClusterError
+from ....errors import ClusterError, Unreachable
 from ....prompts.graph import Prompt
 from ...core import events
 from ...core.actions import SendJob
@@ -38,7 +39,6 @@ from . import guest_requests, guest_versions, version_repeats
 from .children import Children
 from .conversions import Conversions
 from .guest_link import LOST, LOW_RAM, Link
-from .relay import is_outage
 
 log = logging.getLogger("distorch")
 
@@ -50,12 +50,12 @@ BUSY_SECONDS = 25.0  # The coordinator ends the run of a crashed or killed child
 
 class _Ended(Exception):
     def __init__(
-        self, failure: failures.Failure | None = None, needs_agent_for_all: bool = False, node: str = ""
+        self, failure: failures.Failure | None = None, refuses_all_jobs: bool = False, node: str = ""
     ) -> None:
         """failure is None for a cancelled job."""
         self.failure = failure
         self.node = node  # This node has failed on this PC.
-        self.needs_agent_for_all = needs_agent_for_all
+        self.refuses_all_jobs = refuses_all_jobs
 
 
 @dataclasses.dataclass(eq=False)
@@ -77,11 +77,16 @@ def open_stream(gpu: str, device: str, wait: Callable[[float], None]) -> guest_r
             return guest_routes.open_stream(endpoint_state.cluster.client(), find_node(gpu), device)
         except ClusterError as error:
             if error.details.get("reason") == "low_ram":
-                raise _Ended(LOW_RAM, needs_agent_for_all=True) from None
+                raise _Ended(LOW_RAM, refuses_all_jobs=True) from None
             if error.code != "busy":
                 raise
         wait(BUSY_POLL_SECONDS)
     return guest_routes.open_stream(endpoint_state.cluster.client(), find_node(gpu), device)
+
+
+def _is_outage(error: ClusterError) -> bool:
+    """Returns whether a PC or the coordinator is lost or paused. The error of a PC that answers is no outage."""
+    return isinstance(error, Unreachable) or faults.describe_fault(error).stage in (faults.CONNECTION, faults.PAUSED)
 
 
 def _read_sources(link: Link) -> tuple[messages.Sources, messages.Sources]:
@@ -202,13 +207,13 @@ class Guests:
         except _Ended as ended:
             failure = ended.failure or LOST
             failed_node = ended.node
-            if ended.needs_agent_for_all:
+            if ended.refuses_all_jobs:
                 self._post(events.GuestRefused(run.action.job.gpu, failure.text, lacks_ram=failure is LOW_RAM))
         except guest.Refused as refusal:
             failure = failures.Failure(failures.PREPARE, str(refusal), "")
         except ClusterError as error:
             failure = failures.Failure(
-                "connection" if is_outage(error) else failures.COPY, "the job cannot be sent", str(error)
+                "connection" if _is_outage(error) else failures.COPY, "the job cannot be sent", str(error)
             )
         except Exception as error:  # The job's child must not stay reserved.
             log.exception("distorch: cannot send a job to %s", run.action.job.gpu)
@@ -341,7 +346,7 @@ class Guests:
         if link.sources is None:
             failure = link.failure or LOST
             may_pass = failure.stage in (*failures.OUTAGE_STAGES, failures.PROCESS)  # A crashed guest starts again.
-            raise _Ended(failure, needs_agent_for_all=not may_pass)
+            raise _Ended(failure, refuses_all_jobs=not may_pass)
         own = sources.describe(True, link.sources["allows_all_nodes"])
         with self._lock:
             gpu = {run.action.job.gpu}

@@ -18,7 +18,7 @@ from ...protocol.messages import JobFailure
 from ..planning import catalog
 
 CUDA_ERROR_MEMORY_ALLOCATION = 2
-OUT_OF_MEMORY = "the child process ran out of memory on this PC's GPU"
+OUT_OF_MEMORY = "the child process ran out of memory on its GPU"
 
 
 def describe_error(error: BaseException, node_name: str) -> JobFailure:

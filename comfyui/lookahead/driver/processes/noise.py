@@ -88,5 +88,4 @@ def _count_bytes(request: messages.Draw) -> int:
 
 def _describe_failure(request: messages.Draw, error: Exception) -> tuple[messages.Reply, bytes]:
     text = f"ComfyUI's GPU cannot draw its noise ({type(error).__name__}: {error})"
-    failure: messages.RequestError = {"text": text, "code": "internal", "details": None, "is_unreachable": False}
-    return {"type": "reply", "call": request["call"], "error": failure}, b""
+    return {"type": "reply", "call": request["call"], "error": {"text": text}}, b""

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import collections
 import contextlib
-import math
 import os
 import queue
 import re
@@ -23,12 +22,10 @@ from typing import IO, Any
 import psutil
 
 from .... import connection
-from ....client import Client
 from ....endpoint import machine
 from ....host import job_object
 from ....host.running_prompt import CHILD_VARIABLE
 from ...protocol import channel, messages
-from .relay import Relay
 
 PROGRAM = os.path.normpath(os.path.join(os.path.abspath(__file__), "../../../child/program.py"))
 # A child's environment. Libraries must not contact their makers, and a child cannot find out which nodes are local.
@@ -44,7 +41,6 @@ VARIABLES = {
 NO_COMPILERS = {"TORCH_DISABLE_NATIVE_JIT": "1"}
 MAX_OUTPUT_LINES = 200
 MAX_LINE_BYTES = 1000
-POLL_SECONDS = 30.0  # a child that waits for a copy or a load asks the cluster more often than this
 LISTING_SECONDS = 10.0  # Finding a child's descendants reads all processes of the PC, so it is done only this often.
 COLOUR_CODE = re.compile(r"\x1b\[[0-9;]*m")
 
@@ -56,7 +52,6 @@ class Child:
         self,
         setup: messages.Setup,
         folder: str,
-        find_client: Callable[[], Client],
         on_message: Callable[[Child, messages.FromChild, bytes], None],
         on_exit: Callable[[Child, int], None],
         program: str = PROGRAM,
@@ -84,9 +79,6 @@ class Child:
         self._on_message = on_message
         self._on_exit = on_exit
         self._inputs: frozenset[str] = frozenset()  # the digests of the data that it has kept from its latest job
-        self._open_requests: set[int] = set()  # that the child has made to the cluster
-        self._last_reply = -math.inf
-        self.relay = Relay(find_client, self._reply)
         self._outbox: queue.SimpleQueue[tuple[messages.Setup | messages.ToChild, bytes] | None] = queue.SimpleQueue()
         self._output: collections.deque[str] = collections.deque(maxlen=MAX_OUTPUT_LINES)
         self._log_reader = _start_thread(self._read_log, self._process.stderr)
@@ -102,10 +94,6 @@ class Child:
     def output(self) -> list[str]:
         """The last lines that it has printed since the end of its latest job."""
         return list(self._output.copy())
-
-    @property
-    def awaits_cluster(self) -> bool:
-        return bool(self._open_requests) or time.monotonic() - self._last_reply < POLL_SECONDS
 
     def read_cpu_seconds(self) -> float | None:
         """Returns the CPU time of the child and of its descendants, or None if it cannot be read.
@@ -136,9 +124,7 @@ class Child:
         self.send({**request, "inputs": sorted(inputs)})
 
     def cancel(self, job_id: int) -> None:
-        """Ends a job. Its forwards leave the cluster even if the child hangs."""
         self.send({"type": "cancel", "id": job_id})
-        self.relay.cancel()
 
     def stop(self) -> None:
         self._process.kill()
@@ -147,16 +133,9 @@ class Child:
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(seconds)
 
-    def _reply(self, message: messages.Reply, payload: bytes) -> None:
-        self._last_reply = time.monotonic()
-        self._open_requests.discard(message["call"])
-        self.send(message, payload)
-
     def _pass_on(self, message: messages.FromChild, payload: bytes) -> None:
         if message["type"] == "ready":
             self._is_starting = False
-        elif message["type"] == "request":
-            self._open_requests.add(message["call"])
         elif message["type"] in ("draw", "rows"):
             self.awaits_comfyui = True
         elif message["type"] == "end":
@@ -186,7 +165,6 @@ class Child:
                 self._process.wait(1)
         finally:
             self._process.kill()
-            self.relay.cancel()
             self._outbox.put(None)
             code = self._process.wait()
             self._close_job()
