@@ -55,7 +55,6 @@ class Describer:
         self._digests = digests
         self._enclosing: dict[int, int] = {}  # The depth of each value that is being described, by its id.
         self._model_numbers: dict[int, tuple[Any, int]] = {}  # Each described model and its number, by its id.
-        self._model_depth = 0
         # It has the path of each module, by model.
         self._paths: dict[torch.nn.Module, dict[torch.nn.Module, str]] = {}
         self._patched: History | None = None  # It is set while weight patches are described.
@@ -204,12 +203,8 @@ class Describer:
             raise NoKey("weight hooks")
         cls = comfy.model_patcher.ModelPatcher if patcher is model else type(model)
         self.classes.setdefault(cls, cls.__qualname__)
-        self._model_depth += 1
-        try:
-            changes = self._describe_changes(history, self._remove_compiling(model_state.read_state(model)))
-            return [history.origin, changes, self._describe_patches(patcher, history)]
-        finally:
-            self._model_depth -= 1
+        changes = self._describe_changes(history, self._remove_compiling(model_state.read_state(model)))
+        return [history.origin, changes, self._describe_patches(patcher, history)]
 
     def _remove_compiling(self, state: dict[model_state.Path, Any]) -> dict[model_state.Path, Any]:
         """Removes ComfyUI's wrapper for torch.compile, and the note that the cluster's model has instead.
