@@ -72,3 +72,8 @@ def is_final(error: ClusterError) -> bool:
 def _read_reported(error: ClusterError) -> dict[str, Any]:
     reported = error.details.get("fault")
     return reported if isinstance(reported, dict) else {}
+
+
+def is_outage(error: ClusterError) -> bool:
+    """Returns whether a PC or the coordinator is lost or paused. The error of a PC that answers is no outage."""
+    return isinstance(error, Unreachable) or describe_fault(error).stage in (CONNECTION, PAUSED)

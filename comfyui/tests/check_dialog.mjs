@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: GPL-3.0-or-later
 
-// Prints the text of web/check.js's result for a faster shared image. The argument is the stored route.
+// Prints the text of web/check.js's result for a faster shared image.
 
 import { readFileSync } from "node:fs";
 
@@ -21,10 +21,6 @@ Object.assign(globalThis, {
   app: { registerExtension: (extension) => extension.setup() },
   element,
   openDialog,
-  readSetting: (id) => id === "route" && process.argv[2],
-  ROUTE: "route",
-  SHARE_IMAGES: "share",
-  USE_OTHER_PCS: "switch",
 });
 const source = readFileSync(new URL("../web/check.js", import.meta.url), "utf8").replace(/^import [^;]*;/gm, "");
 await import(`data:text/javascript,${encodeURIComponent(source)}`);

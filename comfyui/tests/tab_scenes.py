@@ -348,12 +348,6 @@ def route_here(scene):
 
 
 @state
-def route_offered(scene):
-    scene.configure(route="")
-    scene.settle()
-
-
-@state
 def paused(scene):
     scene.settle()
     scene.configure(route="attic")

@@ -49,7 +49,6 @@ JOB = {
     "sampled": ["sampler"],
     "final": [],
     "returned": {"sampler": [0]},
-    "code": "cd",
     "serves_rows": False,
     "tries_steps": False,
     "checked_code": "",

@@ -77,7 +77,7 @@ class Reading(unittest.TestCase):
         cls.addClassCleanup(cls.client.close)
 
     def setUp(self):
-        self.patch(mock.patch.object(endpoint_state.cluster, "fixed_client", self.client))
+        self.patch(mock.patch.object(endpoint_state.cluster, "client", lambda: self.client))
         self.patch(mock.patch.object(endpoint_state, "machine", machine.Machine()))
         self.patch(mock.patch.dict(os.environ, {machine.VARIABLE: "den"}))
         self.household = Household(gpus.list_gpus(gpus.read_nodes({}), {}, ON_CPU))

@@ -6,11 +6,10 @@
 from __future__ import annotations
 
 import unittest
-from unittest import mock
 
 import torch
 
-from comfyui.endpoint import demo_model, faults
+from comfyui.endpoint import faults
 from comfyui.errors import ClusterError
 from comfyui.recording import dtypes
 
@@ -24,24 +23,6 @@ DEN = {
 
 
 class ExcludedGpus(unittest.TestCase):
-    def setUp(self):
-        deployments = [
-            {"name": name, "client": "studio", "spec": {"model": demo_model.DEMO, "excludes": [other]}}
-            for name, other in (("first", "den/cuda:1"), ("second", "den/cuda:0"))
-        ]
-        answer = {"nodes": [DEN], "client": {"name": "studio"}, "deployments": deployments}
-        self.client = mock.Mock(**{"get.return_value": answer})
-
-    def test_only_the_named_gpu_needs_free_memory(self):
-        self.assertTrue(demo_model.has_free_memory(self.client, "den/cuda:1"))
-        self.assertFalse(demo_model.has_free_memory(self.client, "den/cuda:0"))
-
-    def test_only_the_named_gpu_is_released(self):
-        demo_model.release(self.client, "den/cuda:1")
-        self.assertEqual(
-            [call.args for call in self.client.call.call_args_list], [("DELETE", "/v1/deployments/second")]
-        )
-
     def test_an_excluded_gpu_does_not_choose_the_dtype(self):
         self.assertEqual(dtypes.find_gpus([DEN], {"excludes": ["den/cuda:0"]}), [{torch.float16, torch.bfloat16}])
 

@@ -10,9 +10,9 @@ from case import Connected
 
 from comfyui import client, errors
 from comfyui.endpoint import faults, outage
+from comfyui.endpoint.faults import is_outage
 from comfyui.errors import ClusterError, Unreachable
 from comfyui.lookahead.driver.job_data import copies
-from comfyui.lookahead.driver.processes.relay import is_outage
 
 KERNEL_ERROR = {"stage": "compute", "node": "attic", "cause": "NotImplementedError: no kernel", "final": True}
 
@@ -44,7 +44,7 @@ class Descriptions(unittest.TestCase):
             ClusterError("x", "paused"),
         ):
             self.assertTrue(is_outage(error), error)
-        self.assertFalse(is_outage(b"answer") or is_outage(ClusterError("x", "bad_request")))
+        self.assertFalse(is_outage(ClusterError("x", "bad_request")))
 
     def test_other_exceptions_have_no_fault(self):
         self.assertIsNone(faults.find_fault(RuntimeError("CUDA error")))

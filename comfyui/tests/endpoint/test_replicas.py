@@ -66,7 +66,6 @@ class Sampling(case.Connected):
         self.sent: list[tuple[int, str]] = []  # branch and binding of each forward
         self.classes = {"a": "x", "b": "y"}
         self.trials: list[tuple[int, str]] = []
-        self.addCleanup(replicas.bind, "")
         client = self.cluster.client()
         client.call = self.answering_as_replicas(client.call)
 
@@ -197,12 +196,6 @@ class Sampling(case.Connected):
         self.assertIn("began on b (numerics class y) and continued in another class", str(logs.output))
         self.assertNotIn("to repeat that", str(logs.output))
 
-    def test_a_bound_process_sends_all_rows_to_its_pc(self) -> None:
-        replicas.bind("b", strict=True)
-        self.assertEqual(self.bindings(batch=2), [["b!"] * 3] * 2)
-        self.assertEqual(replicas.last_sampling_targets(), [self.model.remote.target])
-        self.assertNotIn("replicas", str(self.server.requests))
-
     def test_a_run_describes_its_work_when_it_asks_for_its_deployment(self) -> None:
         client = self.cluster.client()
         with mock.patch.object(client, "send", wraps=client.send) as send:
@@ -218,6 +211,7 @@ class Sampling(case.Connected):
         self.server.replicas = None
         self.assertEqual(self.bindings(batch=2), [[""] * 3] * 2)
         self.assertEqual(replicas.count_ready(self.model.remote.target), 1)
+        self.assertEqual(replicas.last_sampling_targets(), [self.model.remote.target])
 
     def test_run_on_names_a_gpu(self) -> None:
         devices = [{"name": "cpu"}, {"name": "cuda:0", "lost": "the GPU is full"}, {"name": "cuda:1"}]

@@ -18,11 +18,10 @@ from case import HANG_SECONDS
 
 from comfyui import nodes, remote, same
 from comfyui.cluster import DEMO, Cluster
-from comfyui.endpoint import agent_errors, demo_model, faults
+from comfyui.endpoint import agent_errors, faults
 from comfyui.endpoint import state as endpoint_state
 from comfyui.errors import ORIGINAL, ClusterError
 from comfyui.lookahead.driver.job_data import copies
-from comfyui.lookahead.driver.processes.relay import is_outage
 from endpoint.test_namesakes import TwoPCs, make_model, make_vae
 
 # Starts the agent's worker, which runs the file `fault` before each of its commands.
@@ -61,8 +60,12 @@ class SecondPC(unittest.TestCase):
         self.enterContext(mock.patch.object(endpoint_state, "cluster", Cluster()))
         self.client = endpoint_state.cluster.client()
         self.addCleanup(self.client.close)
-        self.addCleanup(demo_model.release, self.client, "b")
+        self.addCleanup(self.remove_deployments)
         self.addCleanup(self.pcs.fault.unlink, missing_ok=True)
+
+    def remove_deployments(self):
+        for deployment in self.client.get("/v1/deployments")["deployments"]:
+            self.client.call("DELETE", f"/v1/deployments/{deployment['name']}")
 
     def sample(self, model=DEMO, excludes="a"):
         (loaded,) = nodes.LoadDiffusionModel().load(model, "f32", 0.0, "", excludes=excludes)
@@ -72,7 +75,7 @@ class SecondPC(unittest.TestCase):
         self.pcs.fault.write_text(script)
         with self.assertRaises(RuntimeError) as raised:
             self.sample()
-        self.assertFalse(is_outage(getattr(raised.exception, ORIGINAL)), raised.exception)
+        self.assertFalse(faults.is_outage(getattr(raised.exception, ORIGINAL)), raised.exception)
         return faults.find_fault(raised.exception)
 
     def list_models(self):
@@ -89,18 +92,11 @@ class SecondPC(unittest.TestCase):
             self.assertLess(time.monotonic(), end)
             time.sleep(0.05)
 
-    def test_the_demo_runs_on_each_pc_and_is_released(self):
-        self.assertTrue(demo_model.has_free_memory(self.client, "b"))
+    def test_the_demo_runs_on_each_pc(self):
         self.sample(excludes="b")
         self.sample(excludes="a")
         self.assertEqual(sorted(self.list_models()), [("Ready", f"Diffusion model on {pc}") for pc in "ab"])
         self.assertNotIn(DEMO, self.pcs.tell("models", "copies"))
-        with mock.patch.object(demo_model, "NEEDED_BYTES", 1 << 40):
-            self.assertFalse(demo_model.has_free_memory(self.client, "b"))
-        demo_model.release(self.client, "b")
-        self.assertEqual(self.list_models(), [("Ready", "Diffusion model on a")])
-        demo_model.release(self.client, "a")
-        self.assertEqual(self.client.get("/v1/deployments")["deployments"], [])
 
     def test_a_kernel_error(self):
         fault = self.find_fault("if cmd['op'] == 'run': raise NotImplementedError('no such kernel')")

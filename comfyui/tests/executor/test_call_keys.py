@@ -302,19 +302,17 @@ class Keys(unittest.TestCase):
 
         self.assertEqual(self.compute(interrupt).whole, self.compute(add_control).whole)
 
-    def test_each_input_tensor_changes_both_digests(self):
+    def test_each_input_tensor_changes_the_key(self):
         for name, change in DATA_CHANGES.items():
             with self.subTest(name):
                 key = self.compute(change)
                 self.assertNotEqual(key.whole, self.expected.whole)
-                self.assertNotEqual(key.data, self.expected.data)
 
     def test_each_other_part_changes_the_key(self):
         for name, change in OTHER_CHANGES.items():
             with self.subTest(name):
                 key = self.compute(change)
                 self.assertNotEqual(key.whole, self.expected.whole)
-                self.assertEqual(key.data, self.expected.data)
 
     def test_each_positional_and_named_argument_of_a_decoding_changes_its_key(self):
         process = Process()
@@ -448,30 +446,23 @@ class Keys(unittest.TestCase):
                 self.assertTrue(label.endswith(f".{name}"), label)
 
 
-class Results(unittest.TestCase):
-    def capture(self, function, **arguments):
-        """Returns a sampling that runs a function, and its result."""
+class RoundedArguments(unittest.TestCase):
+    def find_difference(self, **changes):
+        def sample(guider, sigmas, noise, latent_image):
+            pass
 
-        def sample(guider, sigmas, noise, latent_image, callback=None):
-            return function(callback)
+        def read(arguments):
+            tensors = {name: torch.as_tensor(values) for name, values in arguments.items()}
+            return results.read_rounded(call_cache.Call(keys.SAMPLING, sample, (None,), tensors))
 
-        self.model = types.SimpleNamespace(process_latent_out=lambda x0: x0 * 2)
-        guider = types.SimpleNamespace(model_patcher=types.SimpleNamespace(model=self.model))
-        tensors = {
-            "sigmas": torch.tensor([14.6, 0.03, 0.0]),
-            "noise": torch.tensor([2.0, 0.0]),
-            "latent_image": torch.zeros(2),
-        }
-        call = call_cache.Call(keys.SAMPLING, sample, (guider,), {**tensors, **arguments})
-        return call, results.capture(call, keys.Key("", ""))[1]
+        usual = {"sigmas": [14.6, 0.03, 0.0], "noise": [2.0, 0.0], "latent_image": [0.0, 0.0]}
+        return results.find_other_rounded(read({**usual, **changes}), read(usual))
 
     def test_sigmas_may_differ_only_in_their_last_bits(self):
-        call, result = self.capture(lambda _: 1)
-        call.kwargs["sigmas"] = torch.nextafter(call.kwargs["sigmas"], torch.tensor(0.0))
-        self.assertEqual(results.find_other_data(call, result), "")
+        rounded = torch.nextafter(torch.tensor([14.6, 0.03, 0.0]), torch.tensor(0.0))
+        self.assertEqual(self.find_difference(sigmas=rounded), "")
         for sigmas in ([14.6, 0.030001, 0.0], [14.6, 0.03, 1e-9]):
-            call.kwargs["sigmas"] = torch.tensor(sigmas)
-            self.assertEqual(results.find_other_data(call, result), "other sigmas")
+            self.assertEqual(self.find_difference(sigmas=sigmas), "other sigmas")
 
     def test_noise_and_latent_may_differ_only_in_their_last_bits(self):
         for name, values, difference in (
@@ -480,61 +471,7 @@ class Results(unittest.TestCase):
             ("noise", [float("inf"), 0.0], "other noise"),
             ("latent_image", [0.0, 1e-9], "another latent"),
         ):
-            call, result = self.capture(lambda _: 1)
-            call.kwargs[name] = torch.tensor(values)
-            self.assertEqual(results.find_other_data(call, result), difference)
-
-    def test_a_call_that_draws_needs_the_same_generator_and_advances_it(self):
-        torch.manual_seed(1)
-        call, result = self.capture(lambda _: torch.rand(1))
-        following = torch.rand(1)
-        self.assertEqual(results.find_other_data(call, result), "other random numbers")
-        torch.manual_seed(1)
-        self.assertEqual(results.find_other_data(call, result), "")
-        results.apply(call, result)
-        self.assertEqual(torch.rand(1), following)
-
-    def test_the_gpus_generator_counts_too(self):
-        gpu = types.SimpleNamespace(state=torch.zeros(1))
-        gpu.get_rng_state = lambda: gpu.state
-        gpu.set_rng_state = functools.partial(setattr, gpu, "state")
-        with (
-            mock.patch("torch.cuda", gpu),
-            mock.patch("comfy.model_management.get_torch_device", lambda: torch.device("cuda")),
-        ):
-            call, result = self.capture(lambda _: gpu.set_rng_state(torch.ones(1)))
-            self.assertEqual(results.find_other_data(call, result), "other random numbers")
-            gpu.state = torch.zeros(1)
-            results.apply(call, result)
-        self.assertEqual(gpu.state, 1)
-
-    def test_a_sampling_that_changes_its_key_or_returns_objects_cannot_be_skipped(self):
-        for value, later_key, cause in ((1, "", ""), (1, "other", "keeps state"), (object(), "", "not plain data")):
-            call, result = self.capture(lambda _, value=value: value)
-            call_keys = mock.Mock(**{"compute.return_value": keys.Key("", later_key)})
-            obstacle = results.find_obstacle(call_keys, call, result)
-            self.assertEqual((bool(obstacle), cause in obstacle), (bool(cause), True))
-
-    def test_a_call_that_draws_nothing_leaves_the_generator_alone(self):
-        call, result = self.capture(lambda _: 1)
-        torch.manual_seed(2)
-        state = torch.get_rng_state()
-        self.assertEqual(results.find_other_data(call, result), "")
-        results.apply(call, result)
-        self.assertTrue(torch.get_rng_state().equal(state))
-
-    def test_the_callback_gets_the_last_step(self):
-        steps = []
-        x0 = torch.ones(1)
-        call, result = self.capture(
-            lambda callback: [callback(i, x0) for i in range(3)], callback=lambda *step: steps.append(step)
-        )
-        steps.clear()
-        results.apply(call, result)
-        self.assertEqual(steps, [(2, x0)])
-        self.assertFalse(results.leaves_other_state(call, result))
-        self.model.process_latent_out = lambda x0: x0 * 3
-        self.assertTrue(results.leaves_other_state(call, result), "denoised_output would differ")
+            self.assertEqual(self.find_difference(**{name: values}), difference)
 
 
 class PackCode(unittest.TestCase):

@@ -1,25 +1,21 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The way of a node's result from a child to its prompt, and the choice between such results and a replay."""
+"""The way of a node's result from a child to its prompt."""
 
-import asyncio
+import os
 import tempfile
 import unittest
 from unittest import mock
 
 import torch
 from prompts import node, plan_of, sampler, unchanged
-from scripted import WITH_AGENTS, Script
 
 from comfyui import wire
-from comfyui.forwards import forward_cache
 from comfyui.host import values
 from comfyui.lookahead.calls import digests
 from comfyui.lookahead.child import result_parts
-from comfyui.lookahead.child.forward_watch import ForwardWatch, MustStay
-from comfyui.lookahead.core import events
-from comfyui.lookahead.driver.job_data import answers, requests
+from comfyui.lookahead.driver.job_data import answers
 from comfyui.lookahead.driver.job_data.node_results import NodeResults
 from comfyui.lookahead.executor import substitution
 from comfyui.lookahead.protocol import payload
@@ -32,13 +28,14 @@ class Digests(unittest.TestCase):
     def setUp(self):
         self.enterContext(mock.patch.multiple(digests, MIN_COPY_BYTES=1, MAX_TOTAL_BYTES=200))
         self.enterContext(mock.patch.object(wire, "CHUNK_BYTES", 32))
+        self.digest = digests.digest_tensor
         self.hash = self.enterContext(mock.patch.object(digests, "digest_tensor", wraps=digests.digest_tensor))
         self.recent = digests.RecentDigests()
 
     def test_an_equal_tensor_is_hashed_once_until_it_is_evicted(self):
         for value in (1, 2, 1, 3, 1, 2):
             tensor = torch.full((4, 6), float(value))
-            self.assertEqual(self.recent.compute(tensor), forward_cache.digest([], {"": tensor}))
+            self.assertEqual(self.recent.compute(tensor), self.digest(tensor))
         self.assertEqual([call.args[0][0, 0] for call in self.hash.call_args_list], [1, 2, 3, 2])
 
     def test_each_change_gives_the_tensors_own_digest(self):
@@ -54,6 +51,54 @@ class Digests(unittest.TestCase):
             self.recent.compute(tensor)
             changed = change()
             self.assertEqual(self.recent.compute(changed), digests.digest_tensor(changed))
+
+
+def read_all(fill, length):
+    fill(memoryview(body := bytearray(length)))
+    return body
+
+
+class Stores(unittest.TestCase):
+    def setUp(self):
+        self.enterContext(
+            mock.patch.multiple(answers, MAX_RAM_BYTES=10, MAX_BYTES=40, MAX_RECENT_BYTES=40, CHUNK_BYTES=4)
+        )
+        self.folder = self.enterContext(tempfile.TemporaryDirectory())
+        self.answers = answers.Answers(self.folder)
+        self.addCleanup(self.answers.close)
+
+    def add(self, *keys):
+        for key in keys:
+            self.answers.add(key, key.encode() * 10)
+
+    def test_answers_spill_to_disk_and_are_bounded(self):
+        self.add(*"abcd")
+        self.assertEqual([self.answers.find(key, read_all) for key in "dacb"], [key.encode() * 10 for key in "dacb"])
+        self.assertEqual(os.fstat(self.answers._file.fileno()).st_size, 30)
+        with self.assertRaises(answers.Full):
+            self.add("e")
+        self.answers.close()
+        self.assertEqual((self.answers.find("b", read_all), os.listdir(self.folder)), (None, []))
+
+    def test_damaged_answer_is_a_miss(self):
+        self.add(*"abc")
+        self.answers._file.seek(3)
+        self.answers._file.write(b"x")
+        self.answers._file.truncate(15)
+        self.assertEqual([self.answers.find(key, read_all) is None for key in "abc"], [False, True, True])
+
+    def test_later_job_finds_a_text_of_the_same_gpu(self):
+        recent = answers.RecentParts()
+        first, same, other = (answers.Answers(self.folder, recent, gpu) for gpu in ("attic", "attic", "loft"))
+        first.add("t", b"t" * 10, is_shared=True)
+        first.add("s", b"s" * 10)
+        first.close()
+        self.assertEqual(
+            (same.find("t", read_all), same.find("s", read_all), other.find("t", read_all)), (b"t" * 10, None, None)
+        )
+        for key in "uvwx":
+            recent.add((key,), b"0" * 10)
+        self.assertIsNone(same.find("t", read_all))
 
 
 class Transport(unittest.TestCase):
@@ -137,42 +182,6 @@ class Transport(unittest.TestCase):
         self.assertEqual((self.results.read_result("text"), self.results.read("first")), (1, None))
 
 
-class Forwards(unittest.TestCase):
-    def run_node(self, record, has_result=True, expects_replay=False):
-        """Runs a decoder. Returns whether its forward's answer is stored, and the reasons for a replay."""
-        reasons = []
-        is_stored = []
-        watch = ForwardWatch(lambda message, _: reasons.append(message["reason"]))
-        job = dict(id=1, expects_replay=expects_replay, sampled=["decode"], adoptable=["decode"], original={})
-
-        async def compute():
-            is_stored.append(not watch.note_forward(mock.Mock(**{"of.routing.is_sampling": False})))
-            return "outputs"
-
-        self.assertEqual(asyncio.run(watch.run_node(job, "decode", record, compute, lambda: has_result)), "outputs")
-        return is_stored, reasons
-
-    def test_a_decoded_image_is_stored_only_once(self):
-        self.assertEqual(self.run_node(lambda compute: compute()), ([False], []))
-        self.assertEqual(self.run_node(lambda compute: compute(), False, expects_replay=True), ([True], []))
-
-    def test_a_forward_without_a_result_needs_the_replay(self):
-        _, reasons = self.run_node(lambda compute: compute(), has_result=False)
-        self.assertEqual(reasons, ["a node, which calls a model, and has no result that ComfyUI can take"])
-
-    def test_a_node_that_cannot_be_recorded_runs_once_and_needs_the_replay(self):
-        async def refuse_before(compute):
-            raise MustStay("has no key")
-
-        async def fail_afterwards(compute):
-            await compute()
-            raise TypeError
-
-        self.assertEqual(self.run_node(refuse_before), ([True], ["a node, which has no key"]))
-        is_stored, (reason,) = self.run_node(fail_afterwards)
-        self.assertEqual((len(is_stored), reason), (1, "a node, which cannot be compared with ComfyUI's (TypeError)"))
-
-
 class CacheKeys(unittest.TestCase):
     def test_only_the_data_from_another_gpu_gets_keys_of_its_own(self):
         lora = node("LoraLoader", model=["model", 0], clip=["clip", 0])
@@ -193,52 +202,3 @@ class CacheKeys(unittest.TestCase):
         )
         later = substitution.substitute(nodes, plan, placement, (), 1)
         self.assertNotEqual(later.nodes["text"], built.nodes["text"], "a text that ComfyUI has encoded would stay")
-
-
-class Choice(Script):
-    SETTINGS = WITH_AGENTS
-
-    def begin_queue(self):
-        self.warm_up()
-        self.start(self.prompts(3))
-        return self.job
-
-    def test_a_plain_workflow_keeps_comfyuis_loaders(self):
-        self.assertEqual(self.begin_queue().replay_reason, "")
-
-    def test_a_child_caches_the_models_of_two_loaders_apart(self):
-        loaders = []
-        for name in ("UNETLoader", "UNETLoaderDisTorch2MultiGPU"):
-            self.setUp()
-            self.run_alone(model=node(name, unet_name="large.safetensors", weight_dtype="default"))
-            loaders.append(requests.make_request(self.job, {}, payload.Cache())[0]["prompt"]["model"])
-        self.assertEqual(loaders[0]["class_type"], loaders[1]["class_type"])
-        self.assertNotEqual(*loaders)
-
-    def test_an_unknown_node_with_a_model_needs_no_replay(self):
-        self.run_alone(stack=node("OtherStack", model=["model", 0]), sampler=sampler(model=["stack", 0]))
-        self.assertEqual(self.job.replay_reason, "")
-
-    def test_a_missing_key_in_either_process_holds_for_the_workflows_other_jobs(self):
-        for make_event in (lambda job: events.ReplayNeeded(job.id, "a patch"), lambda _: events.CallMissed("a patch")):
-            self.setUp()
-            first = self.begin_queue()
-            self.post(make_event(first))
-            self.end_job()
-            self.assertEqual([first.replay_reason, self.job.replay_reason], ["a patch"] * 2)
-            self.assertEqual(sum("because of a patch" in line for line in self.list_logged()), 1)
-            self.post(events.RetryRequested())
-            self.assertEqual(self.state.replays.find_reason(first.plan), "")
-
-    def test_only_a_second_miss_in_a_row_of_the_input_data_needs_the_replay(self):
-        self.begin_queue()
-        self.post(events.CallMissed("other noise", has_other_data=True))
-        self.step(there=True)
-        self.end_job()
-        self.assertIsNotNone(self.begin_next())
-        self.begin_next(has_hits=True)
-        plan = self.state.running.item.plan
-        self.post(events.CallMissed("other noise", has_other_data=True))
-        self.assertEqual(self.state.replays.find_reason(plan), "")
-        self.post(events.CallMissed("other noise", has_other_data=True))
-        self.assertEqual(self.state.replays.find_reason(plan), "other noise")

@@ -6,14 +6,20 @@
 import copy
 import unittest
 
-from prompts import node, plan, plan_of, prompt, sampler, unchanged
+from prompts import node, plan_of, prompt, sampler, unchanged
 
 from comfyui.lookahead.core.actions import Placement
 from comfyui.lookahead.executor import substitution
 from comfyui.prompts import graph, moves
-from comfyui.prompts.plan import ABSENT_ENCODER_NODE, INPUT_NODE, Mode
+from comfyui.prompts.plan import INPUT_NODE, Mode
 
-LOCAL_CLIP = node("CLIPLoader", clip_name="large_t5.safetensors")
+# The agent cannot load these files.
+LOCAL_CLIP = node("CLIPLoader", clip_name="large_t5.ckpt")
+LOCAL_VAE = node("VAELoader", vae_name="ae.ckpt")
+
+
+def plan(**changes):
+    return plan_of(unchanged(**changes), Mode.SHARED)
 
 
 def classes(nodes):
@@ -45,7 +51,7 @@ class Plans(unittest.TestCase):
         self.assertEqual(set(found.child_prompt), {"model", "clip", "vae", "text", "sampler", "decode"})
 
     def test_local_models_stay_in_comfyui(self):
-        found = plan(clip=LOCAL_CLIP, vae=node("VAELoader", vae_name="ae.safetensors"))
+        found = plan(clip=LOCAL_CLIP, vae=LOCAL_VAE)
         self.assertEqual(found.targets, ("sampler",))
         self.assertEqual(
             classes(found.child_prompt), {"model": moves.MODEL_LOADER, "text": INPUT_NODE, "sampler": "KSampler"}
@@ -53,24 +59,22 @@ class Plans(unittest.TestCase):
         self.assertEqual(found.cut(lambda _: False).missing, ["text"])
         self.assertEqual(found.cut("text".__eq__)[2:], (["text"], []))
 
-    def test_any_loader_of_loras_gets_a_stand_in_for_a_local_encoder(self):
+    def test_any_loader_of_loras_accepts_a_local_encoder(self):
         found = plan(
             clip=LOCAL_CLIP,
             lora=node("OtherStack", model=["model", 0], clip=["clip", 0]),
             text=node("CLIPTextEncode", clip=["lora", 1]),
             sampler=sampler(model=["lora", 0]),
         )
-        self.assertEqual(
-            (list(found.inputs), found.child_prompt["clip"]["class_type"]), (["text"], ABSENT_ENCODER_NODE)
-        )
+        self.assertEqual((list(found.inputs), found.child_prompt["clip"]), (["text"], LOCAL_CLIP))
+        self.assertEqual(found.direct_obstacle, "node clip (CLIPLoader) loads a model in ComfyUI")
 
     def test_child_loads_only_a_small_model_between_samplers(self):
-        small = plan(**second_stage(vae=node("VAELoader", vae_name="ae.safetensors")))
-        self.assertEqual((small.targets, small.own_model_bytes, small.obstacle), (("sampler", "second"), 1 << 20, ""))
-        large = plan(**second_stage(vae=node("VAELoader", vae_name="large.safetensors")))
-        self.assertEqual(
-            (large.targets, large.obstacle), (("sampler",), "node vae (VAELoader) loads a model in ComfyUI")
-        )
+        small = plan(**second_stage(vae=LOCAL_VAE))
+        self.assertEqual((small.targets, small.obstacle), (("sampler", "second"), ""))
+        large = plan(**second_stage(vae=node("VAELoader", vae_name="large.ckpt")))
+        self.assertEqual(large.targets, ("sampler",))
+        self.assertIn("node vae (VAELoader) loads large.ckpt", large.obstacle)
 
     def test_unknown_nodes_need_no_list(self):
         found = plan(
@@ -108,19 +112,12 @@ class Plans(unittest.TestCase):
 
     def test_obstacle_names_the_node(self):
         patch = {
-            "file": node("ModelPatchLoader", name="large.safetensors"),
+            "file": node("ModelPatchLoader", name="large.ckpt"),
             "patch": node("ApplyPatch", model=["model", 0], patch=["file", 0]),
         }
-        for changes, text in (
-            (
-                {**patch, "sampler": sampler(model=["patch", 0])},
-                "node file (ModelPatchLoader) loads a model in ComfyUI",
-            ),
-            ({"model": node("DistorchLoadDiffusionModel", run_on="den")}, "chooses a PC"),
-        ):
-            with self.subTest(text):
-                self.assertEqual(plan(**changes).targets, ())
-                self.assertIn(text, plan(**changes).obstacle)
+        found = plan(**patch, sampler=sampler(model=["patch", 0]))
+        self.assertEqual(found.targets, ())
+        self.assertIn("node file (ModelPatchLoader) loads large.ckpt", found.obstacle)
 
     def test_disabled_branch_is_not_in_the_job(self):
         found = plan(
@@ -145,7 +142,7 @@ class Plans(unittest.TestCase):
         self.assertEqual(usual.key, plan(save=node("Save", images=["decode", 0], prefix="other")).key)
         self.assertEqual(usual.kind, seed.kind)
         self.assertNotEqual(usual.kind, steps.kind)
-        self.assertNotEqual(usual.models, plan(model=node("DistorchLoadDiffusionModel", model="wan")).models)
+        self.assertNotEqual(usual.models, plan(model=node("UNETLoader", unet_name="wan.safetensors")).models)
         self.assertEqual(
             *(plan(seed=node("PrimitiveInt", value=v), sampler=sampler(seed=["seed", 0])).kind for v in (1, 2))
         )
@@ -153,7 +150,7 @@ class Plans(unittest.TestCase):
     def test_weights_depend_on_the_controlnet_file_but_not_on_its_strength(self):
         def weights(file, strength):
             apply = node("ControlNetApply", control_net=["net", 0], strength=strength)
-            return plan(net=node("DistorchLoadControlNet", name=file), text=apply).weights
+            return plan(net=node("ControlNetLoader", control_net_name=f"{file}.safetensors"), text=apply).weights
 
         self.assertEqual(weights("depth", 1.0), weights("depth", 0.5))
         self.assertNotIn(weights("depth", 1.0), (weights("canny", 1.0), plan().weights))
@@ -215,9 +212,9 @@ class Moves(unittest.TestCase):
         found = plan_of(unchanged(vae=node("VAELoader", vae_name="ae.pt")))
         self.assertEqual((found.targets, found.agent_obstacle), (("sampler",), ""))
 
-    def test_workflow_with_our_diffusion_loader_keeps_its_other_loaders(self):
+    def test_workflow_with_our_diffusion_loader_keeps_its_other_loaders_and_gets_no_job(self):
         found = plan_of(prompt(clip=LOCAL_CLIP))
-        self.assertEqual((found.mode, found.moves), (Mode.EXPLICIT, {}))
+        self.assertEqual((found.mode, found.moves, found.targets, found.obstacle), (Mode.EXPLICIT, {}, (), ""))
 
     def test_other_pc_encodes_its_texts_itself(self):
         self.assertIn("text", plan().shareable)
@@ -286,7 +283,7 @@ class Substitutions(unittest.TestCase):
         cases = ((looping, Mode.OTHER_PCS, "begins a loop"), (piping, Mode.SHARED, "passes its model on"))
         for changes, mode, text in cases:
             found = plan_of(unchanged(**changes), mode)
-            self.assertEqual((found.targets, text in found.obstacle, plan(**changes).obstacle), ((), True, ""))
+            self.assertEqual((found.targets, text in found.obstacle), ((), True))
 
     def test_sampler_that_takes_its_model_from_a_latent_keeps_comfyui_loaders(self):
         def plan_with(**inputs):

@@ -10,6 +10,7 @@ from unittest import mock
 import comfy.cli_args  # noqa: F401 (ComfyUI always has it loaded)
 
 from comfyui.host import file_stamps
+from comfyui.lookahead.core import events
 from comfyui.lookahead.core.actions import Placement
 from comfyui.lookahead.executor.output_adoption import OutputAdoption
 from comfyui.lookahead.outputs import results
@@ -26,8 +27,6 @@ RESULT = {
     "generators_after": {},
     "leaves_state": False,
     "last_step": [],
-    "calls": [],
-    "report": {},
 }
 
 
@@ -40,10 +39,10 @@ def make_adoption(conditions, result, is_guest):
     job.item.prompt = {"upscale": {"class_type": "Upscale", "inputs": {}}}
     read = {results.name_conditions("upscale"): conditions}.get
     sent = mock.Mock(read=read, read_result={"upscale": result}.get, is_left_out=lambda _: False)
-    data = mock.Mock(results=sent, adoptable={"upscale"})
+    data = mock.Mock(job=job, results=sent, adoptable={"upscale"})
     placement = Placement("attic", (), frozenset({"upscale"}), keeps_loaders=True)
     tracer = mock.Mock(variables=usage.OwnVariables())
-    return OutputAdoption(mock.Mock(), tracer, mock.Mock(job=job, has_missed=False), data, placement)
+    return OutputAdoption(mock.Mock(), tracer, data, placement, "")
 
 
 class GuestsResult(unittest.TestCase):
@@ -74,7 +73,7 @@ class GuestsResult(unittest.TestCase):
         self.enterContext(mock.patch.object(usage.OwnVariables, "find_old_model", return_value=label))
         self.assertEqual(asyncio.run(adoption.run("upscale", call, object(), {}))[0], [["ComfyUI's"]])
         self.assertIn("code.MODELS", adoption.reason)
-        adoption._dispatcher.post.assert_not_called()
+        adoption._dispatcher.post.assert_called_once_with(events.JobAbandoned(is_wrong=False))
 
     def test_comfyuis_ram_for_a_cache_counts_only_if_it_has_the_model(self):
         used = {**usage.make_empty(), "read": {model_caches.LABEL: "1000"}}

@@ -96,7 +96,7 @@ class Samplers(unittest.TestCase):
         found = plan_outputs()
         self.assertEqual(found.child_prompt, {name: value for name, value in unchanged().items() if name != "save"})
         self.assertEqual((set(found.targets), found.adoptable), (PLAIN_TARGETS, PLAIN_TARGETS))
-        self.assertEqual((found.inputs, found.own_model_bytes, found.obstacle), ({}, 0, ""))
+        self.assertEqual((found.inputs, found.obstacle), ({}, ""))
         self.assertEqual((set(found.moves), found.moves["model"].name), ({"model", "clip", "vae"}, "large.safetensors"))
 
     def test_wrappers_sampler_has_a_seed_or_steps(self):
@@ -321,20 +321,18 @@ class Need(unittest.TestCase):
         self.assertTrue(found.has_unknown_work)
 
 
-class AgentsJob(unittest.TestCase):
+class BasePlan(unittest.TestCase):
     def test_nodes_that_compute_with_its_models_are_adoptable(self):
         found = plan_all(**starting_with("OtherStack", model=MODEL), **ending_with("Filter", image=DECODED, vae=VAE))
-        self.assertEqual((found.adoptable, found.replay_obstacle), ({*PLAIN_TARGETS, "last"}, ""))
+        self.assertEqual((found.adoptable, found.direct_obstacle), ({*PLAIN_TARGETS, "last"}, ""))
 
-    def test_sampler_that_shows_its_result_is_replayed(self):
+    def test_sampler_that_shows_its_result_gets_no_job(self):
         found = plan_all(sampler={**sampler(), "class_type": "ShowingSampler"})
-        self.assertEqual(found.adoptable, {"text", "decode"})
-        self.assertEqual(found.replay_obstacle, "node sampler (ShowingSampler), which shows or saves its result")
+        self.assertEqual(found.direct_obstacle, "node sampler (ShowingSampler) shows or saves its result")
 
-    def test_packs_costly_node_is_replayed_if_comfyui_needs_its_model(self):
+    def test_packs_costly_node_gets_no_job_if_comfyui_needs_its_model(self):
         found = plan_all(show=node("Save", vae=VAE), **ending_with("Filter", image=DECODED, vae=VAE))
-        self.assertEqual(found.adoptable, PLAIN_TARGETS)
-        self.assertEqual(found.replay_obstacle, "node last (Filter), which shares a model with node show (Save)")
+        self.assertEqual(found.direct_obstacle, "node last (Filter) shares a model with node show (Save)")
 
 
 class BothPlans(unittest.TestCase):

@@ -78,11 +78,6 @@ class Clone(WithoutProgram):
         load.side_effect = RuntimeError("size mismatch")
         self.assertRaisesRegex(Exception, "update ComfyUI", self.load, DEMO)
 
-    def test_demo_in_the_child_reads_no_connection_file(self):
-        self.enterContext(mock.patch.object(endpoint_state.cluster, "fixed_client", object()))
-        with mock.patch("builtins.open", side_effect=AssertionError("the confinement forbids this")):
-            self.assertFalse(local_demo.is_needed(DEMO))
-
 
 class Updates(WithoutProgram):
     def setUp(self):

@@ -12,12 +12,14 @@ from unittest import mock
 
 from comfyui.checking import store
 from comfyui.gain import baselines
+from comfyui.host import user_settings
 from comfyui.lookahead.driver import settings, stored_origins, stored_proofs, stored_times
 from comfyui.prompts import graph
 from comfyui.setup import marker
 
 # By release and path: the files of a ComfyUI that was paired and has run prompts.
 RELEASED = json.loads((pathlib.Path(__file__).parents[1] / "testdata" / "released_user_files.json").read_bytes())
+SETTINGS = "default/comfy.settings.json"
 
 
 class ReleasedFiles(unittest.TestCase):
@@ -32,11 +34,37 @@ class ReleasedFiles(unittest.TestCase):
         return json.loads((self.user / name).read_bytes())
 
     def test_settings_and_pairings(self):
-        for release, route in (("5f943f2", ""), ("e9ab25c", "automatic"), ("1a1024b", "automatic")):
+        for release in RELEASED:
             with self.subTest(release):
                 self.install(RELEASED[release])
-                self.assertEqual((settings.read().uses_other_gpus, settings.read().route), (True, route))
+                user_settings.migrate()
+                self.assertEqual((settings.read().uses_other_gpus, settings.read().route), (True, "automatic"))
                 self.assertEqual(vars(marker.read()), RELEASED[release][marker.FILE])
+
+    def test_a_setup_without_a_route_gets_automatic_and_keeps_its_single_prompts(self):
+        switch, route, shares = "distorch.useOtherPCs", "distorch.route", "distorch.shareSingleImages"
+        kept = {route: "automatic", shares: False}
+        for stored, added in (
+            ({switch: True}, kept),
+            ({switch: False, route: "", shares: None}, kept),
+            ({switch: True, shares: True}, {route: "automatic"}),
+            ({switch: True, route: "automatic"}, {}),
+            ({switch: True, route: "attic"}, {}),
+            ({"distorch.waitMinutes": 5}, {}),  # Turning the switch on gives it the values of a new setup.
+        ):
+            with self.subTest(stored):
+                self.install({SETTINGS: {**stored, "Comfy.Locale": "ja", "distorch.routeOfferDismissed": True}})
+                for _ in range(2):
+                    user_settings.migrate()
+                    self.assertEqual(self.load(SETTINGS), {**stored, **added, "Comfy.Locale": "ja"})
+
+    def test_missing_or_unreadable_settings_are_not_written(self):
+        self.install({})
+        user_settings.migrate()
+        self.assertFalse((self.user / SETTINGS).exists())
+        (self.user / SETTINGS).write_text('{"distorch.useOtherPCs": true, ')
+        user_settings.migrate()
+        self.assertEqual((self.user / SETTINGS).read_text(), '{"distorch.useOtherPCs": true, ')
 
     def test_times_and_samplings_are_written_again_without_loss(self):
         for release in ("e9ab25c", "1a1024b"):

@@ -34,8 +34,6 @@ WIDTH = 256  # a square weight of this width is not allocated
 class FakeCluster:
     """Serves the routes of one file in every folder. stored overrides the dtypes that its header reports."""
 
-    fixed_client = None
-
     def __init__(self, tensors, stored=None, **header):
         self.tensors, self.stored, self.header = tensors, stored or {}, {"id": "id1", "name": "a.safetensors", **header}
         self.downloads, self.kind = [], "cpu"
@@ -117,8 +115,6 @@ class PickledControlNets(unittest.TestCase):
     def test_file_is_not_read_with_too_little_ram(self):
         self.free_ram.return_value = 1 << 30
         self.assertRaisesRegex(NeedsLocalModel, "tile.pth needs .* of free RAM", self.find, "tile.pth")
-        self.free_ram.return_value, endpoint_state.cluster.fixed_client = (1 << 30) + 1, "of a child"
-        self.assertRaises(NeedsLocalModel, self.find, "tile.pth")
         comfy.utils.load_torch_file.assert_not_called()
 
 

@@ -159,9 +159,9 @@ class RecordedOnCluster(unittest.TestCase):
             self.assert_step(first, 0)
         blocked = []
 
-        def end_the_first_run_when_blocked(*_):
-            blocked.append(second.target.is_blocked)
-            if second.target.is_blocked:
+        def end_the_first_run_when_blocked(reason, *_):
+            blocked.append(reason.startswith("Waiting for another prompt"))
+            if blocked[-1]:
                 remote.end(self.cluster, run)
 
         with unittest.mock.patch.object(second.target, "_report", end_the_first_run_when_blocked):

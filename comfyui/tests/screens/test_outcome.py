@@ -59,14 +59,24 @@ class Line(unittest.TestCase):
             record.assert_called_once_with({"den": 0.63, "attic": 0.37})
             self.assertEqual(run.describe(), f"den 63 %, attic 37 %; {expected}")
 
-    def test_a_replay_shows_the_other_pcs_time_and_no_ratio(self) -> None:
+    def test_a_job_shows_the_other_pcs_time_and_no_ratio(self) -> None:
         run = outcome.Outcome(iter([20.0, 20.1, 20.1]).__next__)
-        run.note_ahead("sampled ahead on den", 1.0, 7.0)
+        run.note_job("sampled ahead on den", 6.0, is_early=True)
         run.record(answer(DEN, 1), seconds=6.0)
         with mock.patch.object(outcome.timing, "record_sampling", return_value=5.0):
             run.finish("there", {}, 1)
         self.assertEqual(run.describe(), "den 100 %; 6 s; sampled ahead on den")
         self.assertEqual(run.summarise(), "Made on den in 6 s, before its turn")
+
+    def test_a_split_model_on_one_gpu_names_its_place(self) -> None:
+        prompt = timing.PromptTime({"sampler": mock.Mock()}, mock.Mock(), lambda: 0.0)
+        prompt.place = "sampled on den, which rounds differently"
+        with prompt.timing("sampler", {}, uses_model=True, is_precomputed=False), outcome.collecting() as collected:
+            run = outcome.Outcome(iter([0.0, 6.0, 6.0]).__next__)
+            run.record(answer(DEN, 1), seconds=6.0)
+            run.finish("there", {}, 1)
+        self.assertEqual(run.describe(), "den 100 %; 6 s; sampled on den, which rounds differently")
+        self.assertEqual(collected, [run])
 
     def test_the_sentence_names_only_the_gpus_that_answered(self) -> None:
         for names, expected in (

@@ -20,7 +20,7 @@ from typing import Any
 from ....endpoint import faults
 from ....endpoint import guest as guest_routes
 from ....endpoint import state as endpoint_state
-from ....errors import ClusterError, Unreachable
+from ....errors import ClusterError
 from ....prompts.graph import Prompt
 from ...core import events
 from ...core.actions import SendJob
@@ -82,11 +82,6 @@ def open_stream(gpu: str, device: str, wait: Callable[[float], None]) -> guest_r
                 raise
         wait(BUSY_POLL_SECONDS)
     return guest_routes.open_stream(endpoint_state.cluster.client(), find_node(gpu), device)
-
-
-def _is_outage(error: ClusterError) -> bool:
-    """Returns whether a PC or the coordinator is lost or paused. The error of a PC that answers is no outage."""
-    return isinstance(error, Unreachable) or faults.describe_fault(error).stage in (faults.CONNECTION, faults.PAUSED)
 
 
 def _read_sources(link: Link) -> tuple[messages.Sources, messages.Sources]:
@@ -213,7 +208,7 @@ class Guests:
             failure = failures.Failure(failures.PREPARE, str(refusal), "")
         except ClusterError as error:
             failure = failures.Failure(
-                "connection" if _is_outage(error) else failures.COPY, "the job cannot be sent", str(error)
+                "connection" if faults.is_outage(error) else failures.COPY, "the job cannot be sent", str(error)
             )
         except Exception as error:  # The job's child must not stay reserved.
             log.exception("distorch: cannot send a job to %s", run.action.job.gpu)
