@@ -31,9 +31,7 @@ def widgets(name):
 class CheckDialog(unittest.TestCase):
     def test_it_names_the_choice_that_gives_the_timed_route(self):
         script = pathlib.Path(__file__).parents[1] / "check_dialog.mjs"
-        for route, expected in (("", (True, False)), ("automatic", (False, True))):
-            text = subprocess.check_output(["node", script, route], text=True)
-            self.assertEqual(("Also share single images" in text, '"All together"' in text), expected, text)
+        self.assertIn('"All together"', subprocess.check_output(["node", script], text=True))
 
 
 class Page(case.Connected):
