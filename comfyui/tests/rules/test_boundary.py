@@ -169,7 +169,7 @@ class Pack(unittest.TestCase):
 
     def test_each_flag_that_a_child_sets_is_listed(self):
         flags = {
-            f"comfy.cli_args.args.{name}" for name in (*launch.START_FLAGS, *launch.CHILD_FLAGS, *launch.CAPPED_FLAGS)
+            f"comfy.cli_args.args.{name}" for name in (*launch.START_FLAGS, *launch.CHILD_FLAGS, *launch.CPU_FLAGS)
         }
         self.assertEqual(flags - unlisted_names.list_names("REPLACED"), set())
 
