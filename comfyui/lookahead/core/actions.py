@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from .gpus import Household
     from .placement.division import Partner
     from .placement.origins import StoredOrigins
-    from .placement.workflows import Demand
     from .queued import Outputs, Queued
     from .timing.estimates import Subject
     from .timing.times import StoredTimes
@@ -36,7 +35,6 @@ class Reply(Action):
 class Choice(enum.Enum):
     USE_JOB = enum.auto()
     WAIT = enum.auto()  # The sender asks again after a change of the job, or after a moment.
-    FREE_MEMORY = enum.auto()  # The sender evicts enough of ComfyUI's weights for a child, and asks again.
     COMPUTE_INPUTS = enum.auto()  # The sender runs the nodes in Decision.inputs, and asks again.
     COMPUTE = enum.auto()
 
@@ -61,17 +59,16 @@ class Placement:
     """The nodes of a prompt that leave ComfyUI, and their place."""
 
     gpu: str  # The only GPU that computes, or "" for all.
-    excludes: tuple[str, ...]  # The other nodes and devices.
+    excludes: tuple[str, ...]  # The nodes and devices that a split model must not use.
     on_cluster: frozenset[str]
     is_forced: bool = False  # The user has chosen that GPU, so its samplers run even if ComfyUI has their outputs.
-    keeps_loaders: bool = False  # ComfyUI takes the results of a job, so it needs no model of the cluster.
-    is_direct: bool = False  # That GPU runs the user's own loaders.
+    keeps_loaders: bool = False  # It is a worker's job, whose results ComfyUI adopts. Otherwise it is a split model.
     sharing: Sharing = field(default_factory=Sharing)
     adoptable: frozenset[str] = frozenset()  # With keeps_loaders, ComfyUI may take these nodes' results from that GPU.
 
     @property
     def engine(self) -> Engine:
-        if self.is_direct:
+        if self.keeps_loaders:
             return Engine.COMFYUI
         if self.sharing.keeps_parts:
             return Engine.VIDEO
@@ -88,7 +85,7 @@ class Placed(Reply):
 
 @dataclass(frozen=True)
 class Refusal(Reply):
-    """No other GPU continues a prompt that has run out of memory."""
+    """No other GPU restarts a prompt that has run out of memory."""
 
     text: str  # Sentences for ComfyUI's error. It is empty if the user has not asked for other GPUs.
 
@@ -143,7 +140,7 @@ class StartChild(Action):
     child: int
     lowers_integrity: bool
     reason: str
-    gpu_uuid: str = ""  # It is set for a direct child.
+    gpu_uuid: str = ""  # It is empty for the child that prepares a guest's data on the CPU.
 
 
 @dataclass(frozen=True)
@@ -202,8 +199,7 @@ class PrepareJob(Action):
 class SendJob(Action):
     job: Job
     child: int
-    gpu_bytes: int  # The job's cap on ComfyUI's GPU.
-    direct_children: int = 0  # See ReserveMemory.
+    direct_children: int = 0  # See SharePinnedRAM.
 
 
 @dataclass(frozen=True)
@@ -215,7 +211,7 @@ class CancelJob(Action):
 
 @dataclass(frozen=True)
 class DiscardJob(Action):
-    """Frees the answers of a job that the core has forgotten."""
+    """Frees the results of a job that the core has forgotten."""
 
     job: Job
     reason: str
@@ -230,46 +226,10 @@ class FailCheck(Action):
 
 
 @dataclass(frozen=True)
-class ReleaseDemoModel(Action):
-    gpu: str
+class SharePinnedRAM(Action):
+    """Divides ComfyUI's limit for pinned RAM between ComfyUI and the direct children that hold models."""
 
-
-@dataclass(frozen=True)
-class FailForwards(Action):
-    """Ends the requests that the running prompt makes to a GPU."""
-
-    gpu: str
-    reason: str
-
-
-@dataclass(frozen=True)
-class Bind(Action):
-    """Keeps ComfyUI's own forwards on one replica, or ends that if gpu is empty."""
-
-    gpu: str
-
-
-@dataclass(frozen=True)
-class ExpectQueue(Action):
-    """Sets the queued work that a sampling reports when it requests its deployment."""
-
-    demand: Demand | None
-    has_queue: bool = False
-
-
-@dataclass(frozen=True)
-class ReserveMemory(Action):
-    """Keeps ComfyUI's models out of the memory that children need on its GPU."""
-
-    starting_children: int
     children: int
-    job_bytes: int
-    direct_children: int = 0  # They need none of it, but share ComfyUI's limit for pinned RAM.
-
-
-@dataclass(frozen=True)
-class EvictWeights(Action):
-    """Has an idle ComfyUI free enough of its GPU for a child."""
 
 
 @dataclass(frozen=True)
@@ -291,7 +251,7 @@ class ReadEstimates(Action):
     subject: Subject
     item: Queued
     household: Household
-    direct_gpus: frozenset[str]  # A child would compute the prompt there, and not the agent.
+    direct_gpus: frozenset[str]  # These GPUs have a worker for the prompt. The others would get a split model.
 
 
 @dataclass(frozen=True)

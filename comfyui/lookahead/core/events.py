@@ -7,21 +7,20 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from ...prompts.graph import Link
-from .gpus import GPU, Candidates, Household
+from .gpus import GPU, Household
 from .options import Imports, Settings
 from .placement.division import Partner
 from .placement.origins import StoredOrigins
 from .placement.routes import Engine, GroupDoubt, Route
-from .placement.workflows import Demand, Models
 from .queued import Held, Queued
 from .retries.failures import Failure
 from .retries.versions import GuestVersion
 from .timing.estimates import Estimates, Subject
 from .timing.times import StoredTimes
-from .workers.job import ClusterFault, Job
+from .workers.job import Job
 
 
 class Event:
@@ -67,9 +66,6 @@ class QueueRead(Event):
 @dataclass(frozen=True)
 class ClusterRead(Event):
     household: Household
-    candidates: Mapping[Models, Candidates] = field(default_factory=dict)
-    demands: Mapping[Models, Demand] = field(default_factory=dict)  # As they were before the reading.
-    blocked: Collection[Models] = ()  # The workflows with a model that waits for another run to end.
 
 
 @dataclass(frozen=True)
@@ -108,7 +104,6 @@ class Tick(Event):
     ram_shortage: str = ""  # A clause on why no further child fits into this PC's RAM.
     is_ram_low: bool = False  # ComfyUI is about to evict weights from RAM, or has done so.
     is_ram_exhausted: bool = False  # No child would fit even in the place of another one.
-    is_gpu_full: bool = False  # No further child fits on ComfyUI's GPU.
     needs_readiness_job: bool = False  # The smoke test awaits one, so no prompt's job takes its place.
     has_cache: bool = True  # False if ComfyUI runs with --cache-none.
     starting_guests: Mapping[str, int] = field(default_factory=dict)  # The heartbeats of each one so far, by its GPU.
@@ -242,8 +237,7 @@ class JobNotPrepared(Event):
     job: int
     error: str
     failure: Failure | None = None  # None for an error that may pass by itself.
-    is_gpu_full: bool = False  # The model of a readiness job would evict another one.
-    needs_agent: bool = False  # It is a direct job, and error is a clause on why only the agent could run it.
+    is_refused: bool = False  # The worker cannot run this workflow now, and error is a clause on why.
 
 
 @dataclass(frozen=True)
@@ -262,25 +256,10 @@ class JobStepped(Event):
 
 
 @dataclass(frozen=True)
-class JobMemoryRaised(Event):
-    job: int
-    gpu_bytes: int
-
-
-@dataclass(frozen=True)
 class AnswerReceived(Event):
     job: int
     answer_bytes: int  # Of all answers of that job.
-    fault: ClusterFault = ClusterFault.NONE
     storage_error: str = ""
-
-
-@dataclass(frozen=True)
-class ReplayNeeded(Event):
-    """An agent's job has made a forward in a node that has no result."""
-
-    job: int
-    reason: str  # Completes "because of".
 
 
 @dataclass(frozen=True)
@@ -309,11 +288,6 @@ class JobEnded(Event):
     failure: Failure | None = None
     failed_node: str = ""
     finished_nodes: frozenset[str] = frozenset()
-
-
-@dataclass(frozen=True)
-class DemoModelNotReleased(Event):
-    gpu: str
 
 
 # ComfyUI's execution thread has reported about the running prompt, in about this order.
@@ -362,19 +336,18 @@ class PromptResumed(Event):
 
 @dataclass(frozen=True)
 class TurnReached(Event):
-    """Asks whether the running prompt replays its job. The reply is a Decision."""
+    """Asks whether the running prompt uses its job. The reply is a Decision."""
 
 
 @dataclass(frozen=True)
 class GPUChosen(Event):
-    """Asks for a direct job of the running prompt on the GPU that the user has chosen. The reply is a Decision.
+    """Asks for a job of the running prompt on the GPU that the user has chosen. The reply is a Decision.
 
-    With COMPUTE, the agent computes the prompt, and the GPU is left to it, unless Running.has_given_up_gpu is set.
+    With COMPUTE, the prompt gets a split model on that GPU, unless Running.has_given_up_gpu is set.
     """
 
     gpu: GPU | None  # None for all GPUs together.
     returned: Link | None = None  # See Job. With it, the decision is to wait until the job has ended.
-    is_gpu_full: bool = False  # ComfyUI's GPU has no memory for a child.
 
 
 @dataclass(frozen=True)
@@ -391,10 +364,10 @@ class PlacementAsked(Event):
 
 @dataclass(frozen=True)
 class TurnPlaced(Event):
-    """Tells how the running prompt gets its forwards. Its job ends unless it is named here."""
+    """Tells where the running prompt is computed. Its job ends unless it is named here."""
 
     job: Job | None = None
-    gpu: str = ""  # The only GPU that its replaced loaders may use.
+    gpu: str = ""  # The only GPU that its split model may use.
     is_delegated: bool = False
 
 
@@ -430,13 +403,11 @@ class InputUnavailable(Event):
 
 @dataclass(frozen=True)
 class StepMade(Event):
-    """ComfyUI has computed a step itself, or with the first replica."""
+    """ComfyUI has computed a step with its own model, or with a split model."""
 
     sampler: str
     value: float
     total: float
-    targets: Sequence[Any] = ()  # The cluster.Target of each of the sampler's models. The core only compares them.
-    is_recorded: bool = False  # One of them is a recorded model.
     gpus: Sequence[str] = ()  # The answers so far have named these. See Household.helper_names.
 
 
@@ -483,7 +454,7 @@ class MemoryExhausted(Event):
 
     obstacle: str = ""  # A clause on why it cannot restart.
     waited_seconds: float = 0.0
-    agent_obstacle: str = ""  # A clause on why only a child or a guest could compute the failed node.
+    agent_obstacle: str = ""  # A clause on why only a worker could compute the failed node.
 
 
 @dataclass(frozen=True)
@@ -495,33 +466,23 @@ class ForwardsCounted(Event):
 
 @dataclass(frozen=True)
 class AnswerMissing(Event):
-    """Asks whether a replay waits for an answer of its job. The reply is a Decision."""
+    """Asks whether the running prompt waits for a result of its job. The reply is a Decision."""
 
     waited_seconds: float
 
 
 @dataclass(frozen=True)
-class ForwardDiffered(Event):
-    """Asks whether the job's GPU computes the rest of a prompt that differs from its job. The reply is a Decision."""
-
-
-@dataclass(frozen=True)
 class CallMissed(Event):
-    """A node or a model call in ComfyUI has no key, or another one than in its job."""
+    """A node in ComfyUI has no key, or another one than in its job."""
 
     reason: str  # Completes "because of".
-    has_other_data: bool = False  # Its input tensors differ, so a replay would probably miss too.
+    has_other_data: bool = False  # Its input tensors differ, which may happen only once.
     is_stale: bool = False  # A variable differs, which a new child may load with ComfyUI's value.
 
 
 @dataclass(frozen=True)
 class JobAbandoned(Event):
     is_wrong: bool  # The child has computed something else.
-
-
-@dataclass(frozen=True)
-class PartsFound(Event):
-    targets: Sequence[Any]  # The cluster.Target of each text encoder and VAE of the latest prompt.
 
 
 @dataclass(frozen=True)
@@ -538,8 +499,8 @@ class PromptEnded(Event):
     has_run_sampler: bool = True
     is_substituted: bool = False  # Its loaders were replaced.
     is_cold: bool = False  # One of its loaders has run.
-    has_hits: bool = False  # It has used answers of its job.
+    has_hits: bool = False  # It has used results of its job.
     has_wrong_job: bool = False
     waited_seconds: float = 0.0
-    fallback_reason: str = ""  # Why it has left the cluster.
+    fallback_reason: str = ""  # Why it has left its job, or has restarted without its split model.
     delegated_times: tuple[float, float] | None = None  # See PromptTime.compare_delegated.

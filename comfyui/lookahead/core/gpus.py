@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The GPUs that can take jobs. A PC without a GPU counts as one if the cluster has no GPU at all."""
+"""The other GPUs. A PC without a GPU counts as one if the cluster has no GPU at all."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import NamedTuple
 from ..reasons import Reason
 
 SWITCHED_OFF = Reason.SWITCHED_OFF()  # This is the absence of a GPU that the user has switched off.
-IN_ANOTHER_PC = Reason.IN_ANOTHER_PC()
+NO_COMFYUI = Reason.NO_COMFYUI()
 
 
 class Identity(NamedTuple):
@@ -39,7 +39,7 @@ class GPU:
     name: str  # "attic" for the only GPU of another PC, and otherwise "attic/cuda:1".
     identity: Identity
     excludes: tuple[str, ...] = ()  # The nodes and devices that a deployment must exclude to use only this GPU.
-    absence: str = ""  # A clause on why it takes no jobs, or "" if it does.
+    absence: str = ""  # A clause on why it cannot be used, or "" if it can.
     key: str = ""  # Identifies it in the user's settings, also if the GPUs are renumbered.
     device: str = ""  # Its name on its node, such as "cuda:1".
     model: str = ""
@@ -56,8 +56,7 @@ class GPU:
     accepts_guests: bool = False  # It is in another PC, whose agent starts a guest child for direct jobs.
     confines_guests: bool = False  # Its guest's reads are limited, so that guest also runs unlisted nodes.
     allows_all_nodes: bool = False  # Its owner lets its guest run the nodes of all installed packs.
-    device_obstacle: str = ""  # A clause on why the kinds of device rule out a child, except a guest for missing files.
-    direct_obstacle: str = IN_ANOTHER_PC  # A clause that says why it takes no direct jobs.
+    direct_obstacle: str = NO_COMFYUI  # A clause on why it has no worker, with the fix.
 
     @property
     def is_withheld(self) -> bool:
@@ -92,29 +91,6 @@ def find_node(gpu: str) -> str:
 
 
 @dataclasses.dataclass(frozen=True)
-class Candidates:
-    """The GPUs that have the models of one workflow, or can load them."""
-
-    home: tuple[str, ...] = ()  # Those of the first replicas, which ComfyUI's own prompts use.
-    home_seconds: float = 0.0  # The cluster's forecast of a forward there.
-    seconds: dict[str, float] = dataclasses.field(default_factory=dict)  # The same, by the other ready GPUs.
-    other_classes: dict[str, str] = dataclasses.field(default_factory=dict)  # The numerics classes that differ.
-    replica_count: int = 0  # Of the other GPUs, including those that still load.
-    spare_count: int = 0  # Of the usable GPUs but one. Those that share each step now may get replicas later.
-    planned_count: int = 0  # Of the GPUs in the first replicas. It is read only if home hides some in one PC.
-    is_loaded: bool = False  # Its models and parts are loaded. It is known only with several queued workflows.
-
-    @property
-    def has_idle(self) -> bool:
-        return 0 < max(len(self.home), self.planned_count) <= self.spare_count
-
-    @property
-    def all_seconds(self) -> dict[str, float]:
-        """The time of a forward by each GPU that has the whole model, including the first replica's."""
-        return {**self.seconds, self.home[0]: self.home_seconds} if len(self.home) == 1 else self.seconds
-
-
-@dataclasses.dataclass(frozen=True)
 class Household:
     """All GPUs of the cluster except ComfyUI's own."""
 
@@ -134,12 +110,6 @@ class Household:
     def others(self) -> tuple[str, ...]:
         """The names of the usable GPUs."""
         return tuple(gpu.name for gpu in self.usable)
-
-    @functools.cached_property
-    def candidates(self) -> Candidates:
-        """The candidates for a prompt with ComfyUI's loaders. Only a job can compare a GPU with ComfyUI's own model."""
-        count = len(self.others)
-        return Candidates(seconds=dict.fromkeys(self.others, 0.0), replica_count=count, spare_count=count)
 
     @property
     def shared_excludes(self) -> tuple[str, ...]:
@@ -172,20 +142,9 @@ class Household:
         gpu = self.look_up(name)
         return gpu if gpu is not None and gpu.name in self.others else None
 
-    def withholds_replica(self, name: str) -> bool:
-        """Returns whether a replica may be on a GPU that must get no job. A first replica has only its PC's name."""
-        return any(
-            gpu.is_withheld and name in (gpu.name, gpu.path) or gpu.is_claimed and name == gpu.node
-            for gpu in self.gpus
-        )
-
     def explain_absence(self, name: str) -> str:
         """Returns a clause on why resolve finds no GPU for a name."""
         gpu = self.look_up(name)
         if gpu is None:
             return Reason.UNKNOWN_GPU(name=name)
         return Reason.LEFT_OUT(gpu=gpu.name, absence=gpu.absence or Reason.FAILED_CHECK())
-
-    def has_excluded_on_pc(self, name: str) -> bool:
-        """Returns whether a GPU of the same PC is excluded. A replica's name does not always tell its device."""
-        return any(find_node(excluded) == find_node(name) for excluded in self.excluded)

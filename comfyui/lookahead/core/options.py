@@ -10,7 +10,6 @@ from collections.abc import Mapping
 
 LIST_FILE = "distorch-lookahead.txt"  # It is in ComfyUI's user directory, and has Permissions.listed.
 # These are the choices of the tab's menu. Any other value is the GPU.key of the chosen GPU.
-UNCHOSEN = ""  # The user has not accepted Automatic yet, so single prompts move only with Settings.shares_images.
 AUTOMATIC = "automatic"
 THIS_GPU = "here"
 ALL_TOGETHER = "together"
@@ -30,7 +29,7 @@ class Settings:
     uses_other_gpus: bool = False
     shares_images: bool | None = None  # None if the user has never set it.
     divides_videos: bool | None = None  # A video may get TOKEN_NUMERICS. None if the user has not been asked.
-    route: str = UNCHOSEN
+    route: str = AUTOMATIC
     model_routes: tuple[tuple[str, str], ...] = ()  # By the name of a diffusion model's file. They override route.
     prepares_next: bool = False
     allows_direct_jobs: bool = True
@@ -56,5 +55,4 @@ class PlanRules:
     uses_other_gpus: bool
     permissions: Permissions
     imports: Imports
-    refused_loaders: frozenset[str]
     failing_classes: frozenset[str] = frozenset()

@@ -15,6 +15,7 @@ from .retries import backoffs
 from .retries.backoffs import Attempt
 from .state import WINDOW, State
 from .timing import route_times
+from .timing.forecast import HERE
 from .workers import child_events, jobs, preloads
 from .workers.job import Job, Purpose
 
@@ -26,13 +27,11 @@ def configure(state: State, event: events.SettingsRead) -> None:
     if settings == state.settings:
         return
     if settings.permissions != state.settings.permissions and state.imports.skipped:
-        for loss in state.pool.shrink(state.now, 0):  # A new child imports the packs in order.
+        for loss in state.pool.stop_all(state.now):  # A new child imports the packs in order.
             child_events.apply_loss(state, loss)
         state.imports = dataclasses.replace(state.imports, skipped=())
-    if not settings.shares_images or settings.route != state.settings.route:
-        state.switch.forget_sharing()
     if not settings.uses_other_gpus:
-        state.backoffs.clear(Attempt.SPEEDUP, Attempt.SHARING)
+        state.backoffs.clear(Attempt.SPEEDUP)
     if settings.divides_videos and state.settings.divides_videos is not True and state.latest is not None:
         route_times.forget_failures(state)  # The times of all GPUs together were those of other plans.
     state.settings = settings
@@ -51,7 +50,7 @@ def retry(state: State, event: events.RetryRequested) -> None:
     """Lets the workflows that have returned to ComfyUI, and all failed work, use the other GPUs again."""
     rules = state.plan_rules
     if state.backoffs.list_causes(Attempt.PACK):  # The running children lack those packs.
-        for loss in state.pool.shrink(state.now, 0):
+        for loss in state.pool.stop_all(state.now):
             child_events.apply_loss(state, loss)
         state.pool.has_started = False
     state.backoffs.clear(*Attempt)
@@ -73,8 +72,8 @@ def restore_times(state: State, event: events.TimesRead) -> None:
 
 def free(state: State, event: events.FreeRequested) -> None:
     """Some clients free memory after each prompt. That is meant for ComfyUI's GPU, and would stop all others."""
-    plans = [item.plan for item in state.window if state.is_eligible(item)] if state.queue_length else []
-    if state.household.others and any(plan.mode is Mode.OTHER_PCS for plan in plans):
+    waiting = state.window if state.queue_length and state.household.others else []
+    if any(state.is_eligible(item) or state.find_home(item) != HERE for item in waiting):
         state.deferred_free = {**(state.deferred_free or {}), **event.flags}
         state.outbox.add(KeepModels("queued prompts need the models of the other GPUs"))
     else:
@@ -87,8 +86,7 @@ def free(state: State, event: events.FreeRequested) -> None:
 def read_queue(state: State, event: events.QueueRead) -> None:
     """Updates the window, and drops the jobs and data that no prompt needs any more.
 
-    The window ends before a prompt that must load other models on the cluster. They may need the memory or the GPU
-    that a job would use.
+    The window ends before a prompt with distorch's loaders, because its split models may need any GPU.
     """
     if event.revision != state.revision:
         state.outbox.tick_soon()
@@ -111,7 +109,6 @@ def read_queue(state: State, event: events.QueueRead) -> None:
     count = next((index for index, item in enumerate(planned) if not _is_in_window(state, item.plan)), len(planned))
     state.window = planned[:count]
     state.guess = next((item for item in guesses if _is_in_window(state, item.plan)), None)
-    state.has_same_weights = not (planned and state.workflows.needs_other_weights(planned[0].plan))
 
     others = [running.item for running in state.list_in_flight() if not running.has_declined_job] + guesses
     keys_in_window = {item.plan.key for item in others + state.window}
@@ -140,11 +137,7 @@ def _may_repeat_latest(state: State) -> bool:
 
 
 def _is_in_window(state: State, plan: Plan) -> bool:
-    if state.latest is None or plan.is_empty:
-        return False
-    if Mode.OTHER_PCS in (plan.mode, state.latest.plan.mode):
-        return plan.mode is state.latest.plan.mode
-    return state.workflows.can_run_beside_latest(plan)
+    return state.latest is not None and not plan.is_empty and plan.mode is state.latest.plan.mode is Mode.OTHER_PCS
 
 
 def _may_continue_alone(state: State, job: Job) -> bool:

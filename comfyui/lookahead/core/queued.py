@@ -126,17 +126,16 @@ class Running:
     is_single: bool = False  # It has neither waited nor had prompts behind it at its start.
     is_warm: bool = False  # The place of its route had its models loaded.
     has_computed_inputs: bool = False  # For a job that starts at its turn.
-    has_freed_memory: bool = False  # ComfyUI has evicted weights for the child that prepares a guest's job.
     has_had_job_before: bool = False  # A job for it had begun before its turn.
     has_exhausted_memory: bool = False  # Of ComfyUI's GPU.
     has_restarted: bool = False  # This is its second run, after that lack of memory.
-    restart_obstacle: str = ""  # A clause on why no agent may take over from the worker of that run.
+    restart_obstacle: str = ""  # A clause on why that run must not get a split model if its worker fails.
     wanted: dict[str, Origin] = dataclasses.field(default_factory=dict)  # See pins.list_wanted.
     origins: dict[str, Origin] = dataclasses.field(default_factory=dict)  # By the samplers that have ended.
     members: dict[str, set[str]] = dataclasses.field(default_factory=dict)  # By sampler: the GPUs that have answered.
-    job: Job | None = None  # The job that answers its forwards, until one has missed.
+    job: Job | None = None  # The job whose results it adopts, until one has missed.
     taken_job: Job | None = None  # The same, also after a miss.
-    gpu: str = ""  # The only GPU that its replaced loaders may use.
+    gpu: str = ""  # The only GPU that its split model may use.
     chosen_gpu: str = ""  # The one of Run on or of its route, or EVERY_GPU while all compute together.
     chosen_since: float = 0.0
     has_had_chosen_job: bool = False
@@ -147,14 +146,14 @@ class Running:
     is_repetition: bool = False  # ComfyUI's cache has its samplers from the previous prompt.
     is_new_workflow: bool = False  # The previous prompt with a sampler was of another kind.
     is_placed: bool = False  # It has chosen between its job and ComfyUI.
-    is_delegated: bool = False  # A job or a chosen GPU computes its forwards.
+    is_delegated: bool = False  # A job or a chosen GPU computes its samplers.
     has_declined_job: bool = False
     has_divided_steps: bool = False  # Its times are not those of ComfyUI alone.
     helping_partner: str = ""  # The GPU that has computed some of those steps.
     sharing_began: float = 0.0  # Of the running sampler.
     partner_job: Job | None = None  # It computes rows of the running sampler's steps.
     partner_obstacle: str = ""  # A clause on why ComfyUI computes all further rows itself.
-    waited_seconds: float = 0.0  # For answers that had not arrived.
+    waited_seconds: float = 0.0  # For results that had not arrived.
     offered: set[str] = dataclasses.field(default_factory=set)  # The digests of its nodes that have run.
 
     def list_members(self) -> set[str]:

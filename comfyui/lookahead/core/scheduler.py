@@ -15,7 +15,7 @@ from .queued import Running
 from .retries import recovery
 from .state import State
 from .timing import route_learning
-from .workers import child_events, idle_jobs, lifetimes, ownership, planning, version_jobs
+from .workers import child_events, lifetimes, ownership, planning, version_jobs
 
 HANDLERS: dict[type[events.Event], Callable[[State, Any], None]] = {
     events.SettingsRead: queue_events.configure,
@@ -46,14 +46,11 @@ HANDLERS: dict[type[events.Event], Callable[[State, Any], None]] = {
     events.JobNotPrepared: child_events.refuse_job,
     events.JobActive: child_events.note_activity,
     events.JobStepped: child_events.note_step,
-    events.JobMemoryRaised: child_events.note_memory,
     events.AnswerReceived: child_events.note_answer,
-    events.ReplayNeeded: child_events.require_replay,
     events.ResultDiscarded: child_events.note_discarded_result,
     events.CheckAnswered: child_events.note_check_result,
     events.JobComputed: child_events.note_computed,
     events.JobEnded: child_events.note_end,
-    events.DemoModelNotReleased: idle_jobs.release_later,
     events.CacheEmptied: turn_events.empty_cache,
     events.RouteAsked: route_events.choose,
     events.PromptBegan: turn_events.begin,
@@ -80,10 +77,8 @@ TURN_HANDLERS: dict[type[events.Event], Callable[[State, Running, Any], None]] =
     events.PromptRestarted: turn_events.restart,
     events.ForwardsCounted: route_learning.record_forwards,
     events.AnswerMissing: turn_events.decide_wait,
-    events.ForwardDiffered: turn_events.decide_after_miss,
     events.CallMissed: turn_events.note_missed_call,
     events.JobAbandoned: turn_events.abandon_job,
-    events.PartsFound: turn_events.set_parts,
     events.PromptSuspended: turn_events.suspend,
     events.PromptEnded: turn_events.end,
 }

@@ -9,12 +9,12 @@ import dataclasses
 import itertools
 from collections.abc import Mapping
 
-from ...prompts.plan import Cut, Mode, Plan
+from ...prompts.plan import Cut, Plan
 from ..reasons import Reason
 from . import options
-from .actions import Outbox, ReserveMemory
+from .actions import Outbox
 from .events import Revision
-from .gpus import Candidates, Household, Identity
+from .gpus import Household, Identity
 from .notes import Notes
 from .options import Imports, PlanRules, Settings
 from .placement import filters, pins, schedule
@@ -22,14 +22,11 @@ from .placement.origins import Origins
 from .placement.routes import Cause, Engine, Pin
 from .placement.routing import Routing
 from .placement.switch import Switch
-from .placement.workflows import Demand, Models, Workflows
 from .queued import Edit, Held, Queued, Running, list_held
 from .records import Records
 from .retries import backoffs, failures
 from .retries.backoffs import Attempt, Backoffs, Scope
-from .retries.caps import Caps
 from .retries.proofs import Proofs
-from .retries.replays import Replays
 from .retries.versions import Versions
 from .timing.forecast import HERE, Forecast
 from .timing.pace import Loaded
@@ -69,18 +66,14 @@ class State:
         self.preview: Queued | None = None  # The same, even if it cannot. The tab shows its route.
         self.edit = Edit()
         self.is_instant = False  # The page has queued the latest prompt by itself, in the mode Run (Instant).
-        self.has_same_weights = True  # The next prompt keeps the LoRAs and ControlNets of a recorded model.
         self.own_models = Loaded()  # Those of the latest prompt that ComfyUI has computed itself.
         self.deferred_free: Mapping[str, bool] | None = None  # The flags of a POST /free that waits for the queue.
         self.held: dict[str, Held] = {}  # By the digest of the node. It is replaced, and never changed.
 
         # These describe the GPUs.
         self.household = Household()
-        self.workflows = Workflows()
         self.identities: dict[str, Identity] = {}  # By GPU, as of the latest reading that had it.
-        self.least_free_bytes: dict[str, int] = {}  # By GPU, since its latest failure for lack of memory.
         self.gpus_to_free: set[str] = set()  # They have been switched off, and may still hold models.
-        self.bound_gpu = ""  # See actions.Bind.
 
         # These describe the children and their jobs.
         self.failures = failures.FailureLog()
@@ -92,11 +85,9 @@ class State:
         self.next_review = 0.0  # See choices.REVIEW_SECONDS.
         self.shortage = ""  # A clause on why no further child can start.
         self.has_yielded_ram = False  # A direct child has ended for ComfyUI's sake, and no prompt has needed one since.
-        self.has_asked_for_space = False  # Since ComfyUI's GPU became too full for a child.
-        self.reserve = ReserveMemory(0, 0, 0)
+        self.pinning_children = 0  # See actions.SharePinnedRAM.
 
         # These are learned from prompts and jobs.
-        self.caps = Caps()
         self.forecast = Forecast()
         self.origins = Origins()
         self.next_origins_save = 0.0
@@ -104,7 +95,6 @@ class State:
         self.versions = Versions()
         self.records = Records()
         self.notes = Notes(self.outbox)
-        self.replays = Replays(self.notes, self.backoffs)
         self.routing = Routing()
         self.switch = Switch(self.outbox, self.backoffs)
 
@@ -122,7 +112,6 @@ class State:
             uses_other_gpus=self.settings.uses_other_gpus,
             permissions=self.settings.permissions,
             imports=dataclasses.replace(self.imports, failed={**self.imports.failed, **crashed}),
-            refused_loaders=frozenset(str(scope.work) for scope in self.backoffs.list_causes(Attempt.ENCODER)),
             failing_classes=frozenset(cause.summary for cause in self.backoffs.list_causes(Attempt.DATA_NODE).values()),
         )
 
@@ -178,16 +167,15 @@ class State:
         pin = finding.pin
         if pin is None or pin.place == HERE or not item.plan.agent_obstacle:
             return finding
-        is_direct = pin.engine in (None, Engine.COMFYUI) and self.is_direct(item.plan, pin.place)
-        if is_direct:
+        if pin.engine in (None, Engine.COMFYUI) and self.has_worker(item.plan, pin.place):
             return finding
         cause = item.plan.agent_obstacle
         return pins.Finding(warning=Reason.ORIGIN_REFUSED(cause=cause) if pin.cause is Cause.ORIGIN else cause)
 
     def _find_wanted_pin(self, item: Queued) -> pins.Finding:
-        choice = pins.find_choice(self.settings, item.plan)
-        if choice == options.UNCHOSEN or not item.plan.moves:
+        if not self.settings.uses_other_gpus or not item.plan.moves:
             return pins.Finding()
+        choice = pins.find_choice(self.settings, item.plan)
         if choice != options.AUTOMATIC or self.is_next_seed(item):
             return pins.follow_choice(choice, self.household)
         running = self.running
@@ -198,7 +186,7 @@ class State:
         """Returns whether a job on a GPU gives the image that a pin asks for."""
         if gpu != pin.place or gpu not in self.household.others:
             return False
-        return pin.engine is None or (pin.engine is Engine.COMFYUI) == self.is_direct(plan, gpu)
+        return pin.engine in (None, Engine.COMFYUI) and self.has_worker(plan, gpu)
 
     def may_serve(self, item: Queued, gpu: str) -> bool:
         """Returns whether a GPU may take an eligible prompt now."""
@@ -210,9 +198,9 @@ class State:
         home = pin.place if pin else self.routing.homes.get(item.plan.shape, HERE)
         return home if home in self.household.others else HERE
 
-    def has_slow_replay(self, plan: Plan) -> bool:
-        replay_seconds = self.forecast.replay_seconds(plan)
-        return bool(replay_seconds) and self.forecast.seconds(plan, HERE) - replay_seconds < schedule.MIN_SAVED_SECONDS
+    def has_slow_adoption(self, plan: Plan) -> bool:
+        adoption_seconds = self.forecast.adoption_seconds(plan)
+        return bool(adoption_seconds) and self.forecast.seconds(plan, HERE) - adoption_seconds < schedule.MIN_SAVED_SECONDS
 
     def has_inputs(self, item: Queued) -> bool:
         """Returns False while ComfyUI has yet to compute data that a job needs, or would compute a second time."""
@@ -227,65 +215,46 @@ class State:
     # The following methods are about GPUs.
 
     @property
-    def candidates(self) -> Candidates:
-        """The candidates of the latest prompt."""
-        return self.find_candidates(self.latest.plan) if self.latest else Candidates()
-
-    def find_candidates(self, plan: Plan) -> Candidates:
-        return self.household.candidates if plan.mode is Mode.OTHER_PCS else self.workflows.find_candidates(plan)
-
-    def describe_demands(self) -> dict[Models, Demand]:
-        """Returns the work of each known workflow that is in use or in the queue."""
-        listed = {item.plan.models for item in self.items}
-        in_use = (self.workflows.latest, self.workflows.own)
-        known = self.workflows.known.items()
-        return {models: self.describe_demand(models) for models, flow in known if models in listed or flow in in_use}
-
-    def describe_demand(self, models: Models) -> Demand:
-        items = [*self.window, *filter(None, [self.guess])]
-        plans = [item.plan for item in items if item.plan.models == models and self.is_eligible(item)]
-        return self.workflows.known[models].describe_demand(plans, self.running is not None)
-
-    @property
     def follows_gpus(self) -> bool:
         """Whether the tab or a prompt needs the list of GPUs, even without queued work."""
         return self.settings.uses_other_gpus or bool(self.latest and self.latest.plan.moves)
 
     @property
     def needs_cluster(self) -> bool:
-        return bool(self.workflows.latest.samplers or self.pool or self.window or self.follows_gpus)
+        return bool(self.pool or self.window or self.follows_gpus)
 
     @property
     def may_need_child(self) -> bool:
         serving_count = sum(child.has_process and self.pool.is_serving(child) for child in self.pool.children.values())
-        return serving_count < max(self.candidates.spare_count, len(self.household.others))
+        return serving_count < len(self.household.others)
 
     def may_try(self, plan: Plan, gpu: str) -> bool:
-        """Returns False if no owner of a GPU can compute a plan, or its jobs have failed repeatedly in one way."""
+        """Returns False if a GPU has no worker for a plan, or its jobs have failed repeatedly in one way."""
         return filters.check_gpu(self, plan, gpu) is None
 
     def has_engine(self, plan: Plan, gpu: str) -> bool:
+        """Returns whether a worker or a split model could compute a plan on a GPU."""
         return filters.check_backends(self, plan, gpu) is None
 
     def explain_no_taker(self, plan: Plan) -> str:
-        """Returns a clause if only a direct child could compute a plan, and the other GPUs have only their agents."""
+        """Returns a clause if only a worker could compute a plan, and no other GPU has one."""
         others = self.household.others
         return plan.agent_obstacle if others and not any(self.has_engine(plan, gpu) for gpu in others) else ""
 
-    def explain_agent(self, plan: Plan | None, gpu: str) -> str:
-        """Returns a clause on why a GPU's agent computes a plan, or "" if a direct child does. None is any plan."""
+    def explain_no_worker(self, plan: Plan | None, gpu: str) -> str:
+        """Returns a clause on why a GPU has no worker for a plan, or "" if it has one. None is any plan."""
         return filters.check_child(self, plan, gpu) or ""
 
     def explain_direct_backoff(self, plan: Plan | None, gpu: str) -> str:
-        """Returns a clause on the failure that suspends a plan's direct jobs on a GPU, or ""."""
+        """Returns a clause on the failure that suspends a plan's jobs on a GPU, or ""."""
         for_all_plans = self.backoffs.explain(backoffs.identify_direct(None, gpu))
         return for_all_plans or self.backoffs.explain(backoffs.identify_direct(plan, gpu))
 
-    def is_direct(self, plan: Plan | None, gpu: str) -> bool:
+    def has_worker(self, plan: Plan | None, gpu: str) -> bool:
         return filters.check_child(self, plan, gpu) is None
 
     def find_output_plan(self, plan: Plan, gpu: str) -> Plan | None:
-        """Returns the plan of a GPU's job, or None if that job has only the nodes that an agent's job would have."""
+        """Returns the plan of a GPU's job, or None if that job follows the base plan with the user's loaders."""
         listed = self.household.find(gpu)
         if listed is None or plan.output_plan is None:
             return None
@@ -294,7 +263,7 @@ class State:
             is_needed = has_other_version or listed.allows_all_nodes or filters.check_guests_samplers(plan, listed)
             if not is_needed or filters.check_guests_nodes(plan.output_plan, listed):
                 return None
-        return plan.output_plan if self.is_direct(plan, gpu) else None
+        return plan.output_plan if self.has_worker(plan, gpu) else None
 
     def cut_job(self, item: Queued, gpu: str, held: Mapping[str, Held]) -> Cut:
         plan = self.find_output_plan(item.plan, gpu)
@@ -306,7 +275,8 @@ class State:
         """Returns the other GPUs' possible jobs for a prompt whose plans have data that only ComfyUI can compute."""
         if not item.plan.input_sockets:
             return []
-        plans = {gpu: self.find_output_plan(item.plan, gpu) or item.plan for gpu in self.household.others}
+        gpus = (gpu for gpu in self.household.others if self.has_worker(item.plan, gpu))
+        plans = {gpu: self.find_output_plan(item.plan, gpu) or item.plan for gpu in gpus}
         cuts = [self.cut_job(item, gpu, self.held) for gpu, plan in plans.items() if plan.inputs]
         return cuts if plans else [item.cut(self.held)]
 
@@ -315,21 +285,12 @@ class State:
         return list(dict.fromkeys(node for cut in self.cut_jobs_with_inputs(item) for node in cut.missing))
 
     def may_take(self, plan: Plan, gpu: str) -> bool:
-        """Returns whether a GPU's present owner is the one that computes a plan there, and may try it."""
+        """Returns whether a GPU's worker owns that GPU now, and may try a plan."""
         return filters.check_owner(self, plan, gpu) is None
 
-    def is_excluded(self, plan: Plan, gpu: str) -> bool:
-        if plan.mode is Mode.OTHER_PCS:
-            return gpu in self.household.excluded
-        return self.household.has_excluded_on_pc(gpu) or self.household.withholds_replica(gpu)
-
     def list_spare(self) -> set[str]:
-        """Returns the GPUs that can sample a waiting prompt, and that the running prompt does not use itself."""
-        plans = {item.plan.models: item.plan for item in (*self.window, *filter(None, [self.guess]))}.values()
-        pairs = ((plan, gpu) for plan in plans for gpu in self.find_candidates(plan).all_seconds)
-        spare = {gpu for plan, gpu in pairs if not self.is_excluded(plan, gpu)}
-        running_gpu = self.running.gpu if self.running and self.running.job is None else ""
-        return spare - {*self.workflows.own.candidates.home, running_gpu}
+        """Returns the GPUs that their workers own, if a prompt waits or the next image is prepared."""
+        return set(self.pool.direct_gpus.intersection(self.household.others)) if self.window or self.guess else set()
 
     def list_busy(self) -> set[str]:
         return {job.gpu for job in self.list_computing_jobs()}

@@ -6,16 +6,15 @@
 from __future__ import annotations
 
 from ...prompts import graph
-from ...prompts.plan import Mode
 from ..reasons import Reason
 from . import events
-from .actions import Choice, ComputeInputs, ExpectQueue
-from .placement import binding, choices, explanations, inputs, partners, route_events, situations, waiting
+from .actions import Choice, ComputeInputs
+from .placement import explanations, inputs, partners, route_events, situations, waiting
 from .placement.routes import Cause, Engine, name_place
 from .queued import EVERY_GPU, INSTANT_SECONDS, Queued, Running
 from .records import Record
 from .retries import backoffs, stalls
-from .retries.backoffs import Attempt
+from .retries.backoffs import Attempt, Scope
 from .state import State
 from .timing import route_learning
 from .timing.forecast import HERE
@@ -30,12 +29,11 @@ def empty_cache(state: State, event: events.CacheEmptied) -> None:
     The first prompt also finds an empty cache, but the children may have loaded its models already.
     """
     state.held = {}
-    state.workflows.reset()
     if not event.is_partial:
         state.own_models = Loaded()
         state.origins.cached.clear()
     state.routing.loaded = {}
-    state.backoffs.clear(Attempt.ADOPTION, Attempt.EQUAL_INPUTS)  # A model that a node had changed is loaded again.
+    state.backoffs.clear(Attempt.EQUAL_INPUTS)  # A model that a node had changed is loaded again.
     if (state.deferred_free is not None or state.latest is None) and not event.has_replaced_files:
         return
     state.epoch += 1
@@ -64,8 +62,6 @@ def begin(state: State, event: events.PromptBegan) -> None:
     route_events.begin(state, state.running, event.route)
     idle_jobs.cancel_unwanted(state)
     ownership.begin_prompt(state, state.running)
-    if not state.jobs and not state.queue_length:  # A binding of the last queue may be left.
-        binding.bind(state, "")
     state.outbox.tick_soon()
 
 
@@ -90,7 +86,7 @@ def restart(state: State, running: Running, event: events.PromptRestarted) -> No
     )
     _set_latest(state, event.item)
     state.own_models = Loaded()
-    state.notes.report(Reason.CONTINUES_ELSEWHERE(place=name_place(event.route.place)))
+    state.notes.report(Reason.RESTARTED_ELSEWHERE(place=name_place(event.route.place)))
     route_events.remember(state, state.running)
     idle_jobs.cancel_unwanted(state)
     ownership.begin_prompt(state, state.running)
@@ -134,10 +130,6 @@ def _set_latest(state: State, item: Queued) -> None:
         # because it may be readable only once.
         uploads = {digest for each in (item, *state.window) for digest in _list_unlinked_inputs(each)}
         state.held = {digest: held for digest, held in state.held.items() if held.inputs is None or digest in uploads}
-    if item.plan.mode is Mode.OTHER_PCS:
-        state.workflows.leave()
-    else:
-        state.workflows.select(item.plan)
     state.latest = item
 
 
@@ -172,15 +164,13 @@ def place(state: State, running: Running, event: events.TurnPlaced) -> None:
         _continue_if_loading(state, job)
         if not job.is_loading:
             jobs.give_up(state, job, running.local_reason)
-    if running.job is None:
-        choices.reserve_home(state)
     ownership.update(state)
     state.outbox.tick_soon()
 
 
 def _continue_if_loading(state: State, job: Job) -> None:
     """Lets a job that has made no step by its turn continue as a warm-up, if its GPU probably loads a model."""
-    if job.phase is not Phase.STARTING or job.plan.mode is not Mode.OTHER_PCS or job.purpose is Purpose.GUESS:
+    if job.phase is not Phase.STARTING or job.purpose is Purpose.GUESS:
         return
     is_overdue = stalls.has_stalled(state, job)
     needs_timing = job.has_unknown_work and not state.forecast.is_measured(job.plan, job.gpu)  # It may have one step.
@@ -198,13 +188,6 @@ def hold_outputs(state: State, running: Running, event: events.OutputsHeld) -> N
 
 
 def begin_sampling(state: State, running: Running, event: events.SamplingBegan) -> None:
-    """Has a model that is not placed yet planned for the whole queue, instead of again for the second prompt."""
-    binding.update(state, is_between_samplings=True)
-    plan = state.latest.plan if state.latest else None  # It becomes empty if its only costly node stays in ComfyUI.
-    if plan is not None and plan.mode is not Mode.OTHER_PCS and plan.models in state.workflows.known:
-        demand = state.describe_demand(plan.models)
-        has_queue = demand.prompts > 1
-        state.outbox.add(ExpectQueue(demand if has_queue and not state.candidates.home else None, has_queue))
     state.outbox.add(ComputeInputs(inputs.list_needed_soon(state)))
 
 
@@ -214,8 +197,6 @@ def give_up_input(state: State, running: Running, event: events.InputUnavailable
 
 def note_step(state: State, running: Running, event: events.StepMade) -> None:
     plan = running.item.plan
-    if plan.mode is not Mode.OTHER_PCS:
-        state.workflows.latest.set_sampler(plan.loaders[event.sampler], event.targets, event.is_recorded)
     for name in event.gpus:
         gpu = state.household.look_up(name)
         member = HERE if gpu is None or gpu.is_local and name == gpu.node != gpu.name else gpu.name
@@ -232,23 +213,22 @@ def decide_wait(state: State, running: Running, event: events.AnswerMissing) -> 
     state.outbox.add(waiting.decide_wait(state, running))
 
 
-def decide_after_miss(state: State, running: Running, event: events.ForwardDiffered) -> None:
-    state.outbox.add(waiting.decide_after_miss(state, running))
-
-
 def note_missed_call(state: State, running: Running, event: events.CallMissed) -> None:
-    plan = running.item.plan
+    """Other input tensors count as a failure only the second time in a row, because a file may have been replaced."""
     running.miss_reason = event.reason
-    if event.has_other_data and not state.replays.count_wrong_inputs(plan):
-        if event.is_stale and running.job is not None:
-            jobs.restart_child(state, running.job, f"it is outdated, because of {event.reason}")
+    if (job := running.job) is None:
         return
-    if running.job is not None and running.job.is_guest:
-        jobs.distrust_guest(state, running.job, event.reason)
-    elif running.job is not None and running.job.is_direct:
-        jobs.fail_direct(state, running.job, f"of {event.reason}")
+    if event.has_other_data and not state.backoffs.count(_identify_inputs(job), event.reason):
+        if event.is_stale:
+            jobs.restart_child(state, job, f"it is outdated, because of {event.reason}")
+    elif job.is_guest:
+        jobs.distrust_guest(state, job, event.reason)
     else:
-        jobs.require_replay(state, plan, event.reason)
+        jobs.fail_direct(state, job, f"of {event.reason}")
+
+
+def _identify_inputs(job: Job) -> Scope:
+    return Scope(Attempt.EQUAL_INPUTS, work=job.plan.kind)
 
 
 def abandon_job(state: State, running: Running, event: events.JobAbandoned) -> None:
@@ -262,13 +242,7 @@ def abandon_job(state: State, running: Running, event: events.JobAbandoned) -> N
         state.notes.report_miss(job, running.miss_reason)
         jobs.drop_kind(state, job.plan.kind, "a job of its workflow has differed from its prompt")
     jobs.give_up(state, job, "its prompt does not wait for it")
-    choices.reserve_home(state)
     state.outbox.tick_soon()
-
-
-def set_parts(state: State, running: Running, event: events.PartsFound) -> None:
-    if event.targets:
-        state.workflows.latest.parts = list(event.targets)
 
 
 def note(state: State, event: events.Noted) -> None:
@@ -298,10 +272,10 @@ def end(state: State, running: Running, event: events.PromptEnded) -> None:
             if state.is_paused(plan):
                 jobs.drop_kind(state, plan.kind, "the jobs of its workflow could not be used")
     if event.fallback_reason and not event.has_wrong_job:  # The note about a wrong job names the cause.
-        state.notes.report(Reason.CONTINUED_IN_COMFYUI(error=event.fallback_reason))
+        reason = Reason.CONTINUED_IN_COMFYUI if running.taken_job else Reason.RESTARTED_IN_COMFYUI
+        state.notes.report(reason(error=event.fallback_reason))
     state.records.add(_make_record(state, running, event), event.waiting_ids)
     _judge_switch(state, running, event)
-    state.outbox.add(ExpectQueue(None))
     state.outbox.tick_soon()
 
 
@@ -319,23 +293,19 @@ def _learn_times(state: State, running: Running, event: events.PromptEnded) -> N
     if not event.is_success or event.fallback_reason or running.has_divided_steps:
         return
     plan = running.item.plan
-    if not running.is_delegated or running.gpu and running.taken_job is None:
+    if not running.is_delegated or running.gpu:
         state.forecast.record_end(state.now, plan, running.gpu, running.pace)
     elif running.job is not None and event.has_hits:
-        state.forecast.record_replay(state.now, plan, state.now - running.pace.start - event.waited_seconds)
+        state.forecast.record_adoption(state.now, plan, state.now - running.pace.start - event.waited_seconds)
         if not running.job.error:
             state.notes.clear()
         state.backoffs.forget(backoffs.identify_prediction(plan))
-        state.replays.count_hit(plan)
+        state.backoffs.forget(_identify_inputs(running.job))
 
 
 def _judge_switch(state: State, running: Running, event: events.PromptEnded) -> None:
     """Returns a workflow to ComfyUI if the other GPUs have made it slower."""
     item = running.item
-    has_failed = bool(event.fallback_reason)
-    is_shared = item.plan.mode is Mode.SHARED
-    if is_shared and state.switch.record_shared_image(item.plan, running.pace.step_seconds, has_failed):
-        state.outdate_plans()
     if item.run_on == EVERY_GPU:  # Check with my workflow repeats the prompt on every GPU.
         return
     is_for_speed = running.route.cause is Cause.SPEED

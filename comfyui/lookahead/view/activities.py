@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable
 from typing import NamedTuple
 
-from ...prompts.plan import Mode, Plan
+from ...prompts.plan import Plan
 from ..core.placement import outlook
 from ..core.queued import Queued, Running
 from ..core.retries import stalls
@@ -68,10 +68,10 @@ def describe_time_left(seconds: float) -> str:
 def find_activities(state: State, find_label: Callable[[Queued], str]) -> dict[str, Activity]:
     """Returns the activities by GPU name. HERE is ComfyUI's own GPU. A GPU without work or a result has no entry."""
     idle_kinds = ((job.gpu, Kind.LOADING if job.purpose is Purpose.PRELOAD else Kind.TEST) for job in state.tests)
-    activities = {gpu: Activity(kind) for gpu, kind in idle_kinds if gpu}
+    activities = {gpu: Activity(kind) for gpu, kind in idle_kinds}
     # A later entry replaces an earlier one, so a GPU's present work wins over its finished work.
     for job in sorted(state.jobs.values(), key=lambda job: (not job.is_done, not job.is_delivering)):
-        if job.gpu and (kind := _classify(state, job)):
+        if kind := _classify(state, job):
             activities[job.gpu] = _describe_job(state, job, kind, find_label(job.item))
     if state.running is not None:
         activities |= _describe_running(state, state.running, find_label(state.running.item))
@@ -121,10 +121,9 @@ def _describe_running(state: State, running: Running, label: str) -> dict[str, A
     if plan.is_empty:
         return {HERE: Activity(Kind.CURRENT, label)}
     job = running.job if running.is_placed else state.jobs.get(plan.key)
-    if job is not None and job.gpu and not job.is_done:
+    if job is not None and not job.is_done:
         return {HERE: Activity(Kind.WAITING, label)}
-    has_left_job = running.taken_job is not None and running.job is None and not running.gpu
-    if plan.mode is Mode.OTHER_PCS and (has_left_job or stalls.find_stalled_agent(state)):  # ComfyUI has taken over.
+    if running.taken_job is not None and running.job is None:  # ComfyUI has taken over.
         return {HERE: Activity(Kind.CURRENT, label)}
     place = running.gpu or running.chosen_gpu or running.route.place
     seconds_left = outlook.forecast_first_turn(state) if _has_forecast(state, plan, place, running.pace) else None
@@ -143,5 +142,4 @@ def _describe_running(state: State, running: Running, label: str) -> dict[str, A
         return {HERE: Activity(Kind.WAITING, label), **dict.fromkeys(members, shared)}
     if place != HERE:
         return {HERE: Activity(Kind.WAITING, label), place: activity}
-    # distorch's loaders compute on the GPUs of their first replica.
-    return dict.fromkeys((HERE, *state.find_candidates(plan).home), activity)
+    return {HERE: activity}

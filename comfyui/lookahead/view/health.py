@@ -17,12 +17,14 @@ from ..core.retries.failures import Failure
 from ..core.state import State
 from ..core.workers import idle_jobs
 from ..core.workers.job import Purpose
+from ..reasons import Reason
 from . import activities
 
 READY = "ready"
 WAITING = "waiting"
 FAILED = "failed"
 OFF = "off"
+NO_WORKER = "no_worker"  # The GPU gets no job, and so no test. It can still compute a split model.
 AGENTS_CHECK = "has failed the built-in check"  # It is in the text of the agent's engine.ErrWrongResults.
 
 REPORT = 'If that does not help, press "Save a report" and report a bug.'
@@ -31,14 +33,13 @@ FIXES = {
     failures.START: UPDATE,
     failures.TEST: UPDATE,
     failures.PREPARE: "ComfyUI computes this workflow itself until that is fixed.",
-    failures.GPU: f"Close other programs that use this PC's GPU, or update its driver. {REPORT}",
+    failures.GPU: f"Close other programs that use that GPU, or update its driver. {REPORT}",
     failures.PROCESS: f"Check that this PC has free RAM. {REPORT}",
     failures.STALL: "ComfyUI computes its prompts meanwhile if it can. A process that hangs restarts by itself.",
-    failures.CHILD_MEMORY: "Close other programs that use this PC's GPU, or choose a smaller size.",
+    failures.CHILD_MEMORY: "Close other programs that use that GPU, or choose a smaller size.",
     failures.NODE: "Change or remove that node to let other GPUs help with this workflow.",
     failures.RAM: "The GPUs of one PC share its RAM. Close other programs there, or switch that GPU off.",
     "copy": "Check the free disk space on that PC, and the network.",
-    "plan": "Close other programs that use that GPU, or choose a smaller model or size.",
     "memory": "Close other programs that use that GPU, or choose a smaller model or size.",
 }
 DEFAULT_FIX = f"Update the GPU driver and PyTorch on that PC, and restart ComfyUI there. {REPORT}"
@@ -48,14 +49,18 @@ STOPPED = "It has failed repeatedly, so distorch tries again only after an hour 
 def _list_current_works(state: State) -> list[Scope]:
     plans = [proofs.PLAN, *([state.latest.plan] if state.latest else [])]
     lost = (gpu.name for gpu in state.household.gpus if gpu.lost_cause)
-    gpus = sorted({*state.household.others, *lost, *state.candidates.all_seconds})
-    works = [backoffs.CHILD, backoffs.LOADERS]
+    gpus = sorted({*state.household.others, *lost})
+    works = [backoffs.CHILD]
     return works + [backoffs.identify_work(plan, gpu) for gpu in gpus for plan in plans]
 
 
 def _find_current_failures(state: State) -> dict[Scope, Failure]:
     """Returns the stalls, and the unresolved failures of the child, the readiness jobs and the latest workflow."""
     causes = {scope: cause for scope in _list_current_works(state) if (cause := state.backoffs.find_cause(scope))}
+    for gpu in state.household.usable:  # A guest's failure has its own fix, which _describe_gpu shows.
+        scope = backoffs.identify_direct(None, gpu.name)
+        if gpu.uuid and state.backoffs.is_suspended(scope) and (cause := state.backoffs.find_cause(scope)):
+            causes[scope] = cause
     for gpu in activities.list_stalled_gpus(state):
         causes[Scope(Attempt.WORK, gpu)] = Failure(failures.STALL, stalls.describe(gpu), "")
     return causes
@@ -117,17 +122,21 @@ def describe_readiness(state: State) -> dict[str, Any]:
         return {"state": WAITING, "text": "Waiting for another GPU that is switched on and not paused.", "pcs": gpus}
     if unready:
         return {"state": unready[0]["state"], "text": unready[0]["text"], "pcs": gpus}
-    return {"state": READY, "text": " ".join(gpu["text"] for gpu in gpus), "pcs": gpus}
+    overall = READY if any(gpu["state"] == READY for gpu in gpus) else NO_WORKER
+    return {"state": overall, "text": " ".join(gpu["text"] for gpu in gpus), "pcs": gpus}
 
 
 def has_tested_agent(state: State, gpu: GPU) -> bool:
-    """Returns whether the agent has computed on a GPU. A direct child's test proves nothing about the agent."""
+    """Returns whether the agent has computed on a GPU. A worker's test proves nothing about the agent."""
     by_agent = (digest for digest, origin in state.origins.cached.items() if origin.engine is not Engine.COMFYUI)
-    has_answered = any(gpu.name in state.origins.cached_members.get(digest, ()) for digest in by_agent)
-    return has_answered or state.proofs.is_proven((gpu.identity, state.settings.permissions, False))
+    return any(gpu.name in state.origins.cached_members.get(digest, ()) for digest in by_agent)
 
 
 def _describe_gpu(state: State, gpu: GPU) -> dict[str, Any]:
+    if cause := state.explain_no_worker(None, gpu.name):
+        text = write_sentence(Reason.NO_WORKER(gpu=gpu.name, cause=cause.removesuffix(".")), state)
+        has_failed = bool(state.explain_direct_backoff(None, gpu.name))
+        return {"name": gpu.name, "state": FAILED if has_failed else NO_WORKER, "text": text}
     if state.proofs.is_proven(idle_jobs.identify(state, gpu)):
         return {"name": gpu.name, "state": READY, "text": f"{gpu.name} has passed a test."}
     for scope in (backoffs.CHILD, backoffs.identify_work(proofs.PLAN, gpu.name)):
@@ -135,7 +144,7 @@ def _describe_gpu(state: State, gpu: GPU) -> dict[str, Any]:
             return {"name": gpu.name, "state": FAILED, "text": write_sentence(failure.summary, state)}
     is_postponed = state.backoffs.find_cause(idle_jobs.identify_attempt(state, gpu)) is not None
     lacks_memory = bool(state.shortage and not state.pool.has_ready_process)
-    is_starting = state.is_comfyui_idle and not lacks_memory and not is_postponed
+    is_starting = state.is_comfyui_idle and gpu.name in state.pool.direct_gpus and not lacks_memory and not is_postponed
     return {"name": gpu.name, "state": WAITING, "text": _explain_wait(state, gpu), "is_starting": is_starting}
 
 
@@ -150,8 +159,8 @@ def _explain_wait(state: State, gpu: GPU) -> str:
         return f"Waiting for {gpu.name} to finish its first job."
     if not state.is_comfyui_idle:
         return f"Waiting for the end of the queue, to run a short test on {gpu.name}."
-    if idle_jobs.is_too_full(state, gpu):
-        return f"The GPU of {gpu.name} is too full for a test. Your next queue tests it instead."
+    if gpu.name not in state.pool.direct_gpus:
+        return f"distorch's agent keeps a model on {gpu.name}. Your next queue tests that GPU instead."
     if failure := state.backoffs.find_cause(idle_jobs.identify_attempt(state, gpu)):
         return f"The test on {gpu.name} is repeated soon, because it did not finish: {failure.text}"
     return f"Preparing a short test for {gpu.name}."

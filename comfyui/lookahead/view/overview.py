@@ -19,13 +19,13 @@ from . import activities, health, packs, route_view
 
 MAX_RECORDS = 10  # The tab shows so many.
 DIRECT = "It computes with ComfyUI's own code."
+SPLIT = "distorch's agent computes on it if you choose it, or if ComfyUI cannot run a prompt."
 
 
 class Texts(NamedTuple):
     """The parts of the tab that only the driver knows."""
 
     copies: tuple[activities.Copy, ...] = ()  # These are the copies for the switch's jobs.
-    replica_copy_progress: str = ""  # A clause about the copies for the replicas of a workflow with distorch's loaders.
     find_label: Callable[[Queued], str] = lambda item: ""
 
 
@@ -34,12 +34,12 @@ def describe(state: State, texts: Texts) -> dict[str, Any]:
     items += state.window
     if state.guess is not None and state.has_job(state.guess):
         items.append(state.guess)
-    is_active = bool(state.jobs or state.list_spare())
+    is_active = bool(state.jobs or state.list_spare() or state.running and state.running.gpu)
     by_gpu = activities.find_activities(state, texts.find_label)
     return {
         "activities": {gpu: activity._asdict() for gpu, activity in by_gpu.items()},
         "copies": [copy._asdict() for copy in texts.copies],
-        "idleness": _describe_idleness(state, texts),
+        "idleness": _describe_idleness(state),
         "switches": {"uses_other_gpus": state.settings.uses_other_gpus, "prepares_next": state.settings.prepares_next},
         "setback": state.notes.latest,
         "prompts": [_describe_prompt(state, item, texts.find_label(item)) for item in items if is_active],
@@ -62,11 +62,11 @@ def _describe_gpu(state: State, gpu: GPU) -> dict[str, Any]:
         scope = backoffs.identify_work(state.latest.plan, gpu.name)
         failure = state.backoffs.find_cause(scope)
         absence = failure.summary if failure and state.backoffs.is_suspended(scope) else ""
-    plan = state.latest.plan if state.latest else None
-    agent_reason = state.explain_agent(plan, gpu.name)
-    engine_text = f"distorch's agent computes on it, because {agent_reason}." if agent_reason else DIRECT
+    plan = state.latest.plan if state.latest and state.latest.plan.loaders else None
+    cause = state.explain_no_worker(plan, gpu.name).removesuffix(".")
+    engine_text = f"It takes no queued prompts, because {cause}. {SPLIT}" if cause else DIRECT
     if plan is not None and not state.has_engine(plan, gpu.name):
-        engine_text = f"This workflow needs ComfyUI's own code, which does not run on it, because {agent_reason}."
+        engine_text = f"This workflow needs ComfyUI's own code, which does not run on it, because {cause}."
     return {
         "key": gpu.key,
         "name": gpu.name,
@@ -77,7 +77,7 @@ def _describe_gpu(state: State, gpu: GPU) -> dict[str, Any]:
         "is_full": gpu.is_full,
         "is_used": not absence,
         "reason": health.write_sentence(absence, state) if absence else "",
-        "engine": "agent" if agent_reason else "comfyui",
+        "engine": "agent" if cause else "comfyui",
         "engine_text": engine_text,
         "has_tested_agent": health.has_tested_agent(state, gpu),
         "can_retry": bool(state.explain_direct_backoff(plan, gpu.name)),
@@ -99,12 +99,12 @@ def _explain(state: State, texts: Texts) -> str:
         return f"Nothing is sampled ahead: {Reason.NO_LOADER()}." if has_tried else ""
     if state.pool.list_idle() and state.list_spare() and outlook.make_schedule(state, needs_inputs=True).assignments:
         return ""  # A job is about to start.
-    return f"Nothing is sampled ahead: {find_idle_reason(state, state.latest.plan, texts.replica_copy_progress)}."
+    return f"Nothing is sampled ahead: {find_idle_reason(state, state.latest.plan)}."
 
 
-def _describe_idleness(state: State, texts: Texts) -> dict[str, Any]:
+def _describe_idleness(state: State) -> dict[str, Any]:
     """Returns why a usable GPU has no job. The reason is a sentence, or "" while no prompt waits."""
-    clause = _explain_idle_gpu(state, texts) if state.queue_length else ""
+    clause = _explain_idle_gpu(state) if state.queue_length else ""
     return {
         "starts_early": state.settings.samples_ahead,
         "has_returned": state.latest is not None and state.switch.has_returned(state.latest.plan),
@@ -112,7 +112,7 @@ def _describe_idleness(state: State, texts: Texts) -> dict[str, Any]:
     }
 
 
-def _explain_idle_gpu(state: State, texts: Texts) -> str:
+def _explain_idle_gpu(state: State) -> str:
     if state.latest is None or state.running is not None and state.running.item.plan.is_empty:
         return Reason.NO_LOADER() if state.running else ""
     if state.window and all(map(state.has_job, state.window)):
@@ -121,7 +121,7 @@ def _explain_idle_gpu(state: State, texts: Texts) -> str:
         return "a prompt is about to start on an idle GPU"
     if state.notes.latest:
         return state.notes.latest
-    reason = find_idle_reason(state, state.latest.plan, texts.replica_copy_progress)
+    reason = find_idle_reason(state, state.latest.plan)
     is_sooner_here = isinstance(reason, Clause) and reason.reason is Reason.SOONER_HERE
     return "the other GPUs are expected to finish sooner" if state.jobs and is_sooner_here else reason
 
@@ -139,7 +139,7 @@ def _describe_prompt(state: State, item: Queued, label: str) -> dict[str, Any]:
         entry |= {"machine": job.gpu, "state": "running" if running else activity, "step": step, "steps": steps}
         return {**entry, "is_next": True} if item is state.guess else entry
     if running is not None:
-        gpu = running.gpu or running.route.gpu or ", ".join(state.candidates.home)
+        gpu = running.gpu or running.route.gpu
         steps = running.pace.count_steps(item.plan)
         return {**entry, "machine": gpu, "state": "running", "step": running.pace.done, "steps": steps}
     return {**entry, "machine": "", "state": "waiting", "step": 0, "steps": item.plan.steps}

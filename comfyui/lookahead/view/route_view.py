@@ -20,8 +20,6 @@ from ..core.timing.forecast import HERE
 from ..reasons import Reason
 from . import health
 
-NOT_AUTOMATIC = "single images stay on this GPU until you choose another route"
-
 
 def describe(state: State) -> dict[str, Any] | None:
     """Returns the menu and the next prompt's route, or None if there is nothing to choose from."""
@@ -29,7 +27,7 @@ def describe(state: State) -> dict[str, Any] | None:
     item = state.preview or state.latest
     plan = item.plan if item else Plan()
     choice = pins.find_choice(settings, plan)
-    has_choice = choice not in (options.UNCHOSEN, options.AUTOMATIC)
+    has_choice = choice != options.AUTOMATIC
     if not settings.uses_other_gpus or not (state.household.gpus or has_choice or plan.remote_files):
         return None
     model = pins.name_model(plan)
@@ -37,7 +35,6 @@ def describe(state: State) -> dict[str, Any] | None:
         "choice": choice,
         "is_for_model": model in dict(settings.model_routes),
         "model": model,
-        "is_offered": settings.route == options.UNCHOSEN,
         "asks_about_videos": _asks_about_videos(state, plan, choice),
         "choices": _list_choices(state, choice),
         "next": _describe_next(state, item) if item else None,
@@ -52,7 +49,7 @@ def _asks_about_videos(state: State, plan: Plan, choice: str) -> bool:
 def _list_choices(state: State, choice: str) -> list[dict[str, str]]:
     gpus = {gpu.key: f"{gpu.name} ({gpu.model})" if gpu.model else gpu.name for gpu in state.household.gpus}
     labels = {options.AUTOMATIC: "Automatic", options.THIS_GPU: "This GPU only", **gpus}
-    if choice not in (*labels, options.UNCHOSEN, options.ALL_TOGETHER):
+    if choice not in (*labels, options.ALL_TOGETHER):
         name = choice.partition("/")[0][: pins.MAX_NAME_CHARACTERS]
         labels[choice] = name if state.household.look_up(choice) else f"{name} (not connected)"
     labels[options.ALL_TOGETHER] = "All together"
@@ -81,7 +78,7 @@ def _describe_next(state: State, item: Queued) -> dict[str, Any] | None:
         "gpu": route.gpu,
         "shares_steps": route.partner is not None,
         "headline": f"{'Waits for' if waits else 'Runs on'} {place}",
-        "reason": health.write_sentence(route.reason or NOT_AUTOMATIC, state, plan.remote_files),
+        "reason": health.write_sentence(route.reason, state, plan.remote_files),
         "times": [
             {"label": f"On {name}", "seconds": timing.seconds, "is_measured": timing.is_measured}
             for name, timing in times.items()
@@ -119,9 +116,9 @@ def list_origins(state: State, running: Running) -> dict[str, Origin]:
 
 
 def list_stamps(state: State) -> dict[str, str]:
-    """Returns the ids for the running prompt's saved images. An existing setup keeps ComfyUI's own metadata."""
+    """Returns the ids for the running prompt's saved images. With the switch off, they keep ComfyUI's own metadata."""
     running = state.running
-    if running is None or pins.find_choice(state.settings, running.item.plan) == options.UNCHOSEN:
+    if running is None or not state.settings.uses_other_gpus:
         return {}
     found = list_origins(state, running).items()
     return state.origins.list_stamps((running.item.name_sampling(node), origin) for node, origin in found)

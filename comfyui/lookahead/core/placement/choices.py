@@ -15,11 +15,10 @@ from ..queued import Queued
 from ..retries import backoffs
 from ..state import State
 from ..timing import route_times
-from ..timing.forecast import HERE
 from ..timing.pace import Change
 from ..workers import jobs
 from ..workers.job import Purpose
-from . import outlook, schedule
+from . import outlook
 from .schedule import Schedule
 
 REVIEW_SECONDS = 2.0  # Between two searches for late jobs while all GPUs are busy.
@@ -35,7 +34,7 @@ class Start(NamedTuple):
 
 def start_jobs(state: State) -> None:
     """Gives each idle GPU its best work, and cancels the jobs that are in the way of that."""
-    if state.workflows.latest.is_blocked or sum(job.answer_bytes for job in state.jobs.values()) >= MAX_ANSWER_BYTES:
+    if sum(job.answer_bytes for job in state.jobs.values()) >= MAX_ANSWER_BYTES:
         return
     with_child = outlook.list_with_child(state)
     if _needs_schedule(state, with_child):
@@ -47,7 +46,7 @@ def start_jobs(state: State) -> None:
         for gpu in state.list_idle():
             if _is_reserved(state, gpu):
                 continue
-            child = state.pool.choose_child(gpu, with_child) if gpu in with_child else None
+            child = state.pool.choose_child(gpu)
             if child is None:
                 continue
             if gpu in due:
@@ -68,7 +67,7 @@ def _is_reserved(state: State, gpu: str) -> bool:
         return True
     if running.route.gpu == gpu:
         return not running.has_had_chosen_job
-    return running.chosen_gpu == gpu and gpu in state.pool.direct_gpus
+    return running.chosen_gpu == gpu
 
 
 def _would_slow_loading(state: State, plan: Plan, gpu: str) -> bool:
@@ -113,8 +112,8 @@ def choose_other_work(
     def is_free(item: Queued) -> bool:
         if item in due or state.has_job(item) or not state.is_eligible(item) or item.plan.sampler_digests <= sampled:
             return False
-        is_candidate = gpu in state.find_candidates(item.plan).all_seconds and state.may_serve(item, gpu)
-        return is_candidate and not state.has_slow_replay(item.plan) and (not needs_inputs or state.has_inputs(item))
+        may_start = state.may_serve(item, gpu) and not state.has_slow_adoption(item.plan)
+        return may_start and (not needs_inputs or state.has_inputs(item))
 
     waiting = state.list_waiting()
     cold = [item for item in reversed(waiting) if not state.switch.is_warm(item.plan, gpu) and is_free(item)]
@@ -128,7 +127,7 @@ def choose_other_work(
         if item not in assigned and not repeats_sampler and _needs_trial(state, item.plan, gpu) and is_free(item):
             return Start(item, gpu, Purpose.TRIAL, "it seems too slow, but that is not certain")
     guess = state.guess
-    if guess is None or not is_free(guess) or _could_share_running(state):
+    if guess is None or not is_free(guess):
         return None
     purpose = Purpose.GUESS if state.switch.is_warm(guess.plan, gpu) else Purpose.WARM_UP
     return Start(guess, gpu, purpose, "it prepares the next image")
@@ -136,9 +135,7 @@ def choose_other_work(
 
 def _needs_trial(state: State, plan: Plan, gpu: str) -> bool:
     """Only a job measures a GPU, so one slow job, as during a copy or a game, would otherwise be its last."""
-    if plan.mode is not Mode.OTHER_PCS and (not state.forecast.is_measured(plan, gpu) or _could_share_running(state)):
-        return False  # The cluster's forecast applies.
-    if plan.mode is Mode.OTHER_PCS and not state.pool.find_loaded(gpu, state.epoch).files:
+    if not state.pool.find_loaded(gpu, state.epoch).files:
         return True  # Its loading may exceed every short queue, so it must begin in one of them.
     return not state.forecast.is_certain(state.now, plan, gpu)
 
@@ -162,31 +159,7 @@ def list_early_copies(state: State) -> list[tuple[Plan, str]]:
         return []
     plan = latest.plan
     is_queued = any(item.plan.models == plan.models and state.is_eligible(item) for item in state.list_waiting())
-    needing_files = (gpu for gpu in state.list_idle_others() if gpu not in state.pool.local_direct_gpus)
+    needing_files = (gpu for gpu in state.list_idle_others() if gpu in state.pool.guest_gpus)
     cold = (gpu for gpu in needing_files if not state.switch.is_warm(plan, gpu) and state.may_try(plan, gpu))
     due = (gpu for gpu in cold if not _would_slow_loading(state, plan, gpu))
     return [(plan, gpu) for gpu in due if is_queued or state.needs_idle_warm_up(gpu)]
-
-
-def reserve_home(state: State) -> None:
-    """Cancels the jobs on the GPUs with which ComfyUI is about to compute the running prompt."""
-    state.workflows.own = state.workflows.latest
-    used = {*state.candidates.home, state.running.gpu if state.running else ""}
-    for job in state.list_active_jobs():
-        if job.gpu in used or state.is_guess(job) and _could_share_running(state):
-            jobs.drop(state, job, "the running prompt needs its GPU")
-
-
-def _could_share_running(state: State) -> bool:
-    """Returns whether the running prompt has forwards for a second replica, which a guess must not take from it."""
-    plan = state.running.item.plan if state.running and state.running.job is None else Plan()
-    return plan.mode is not Mode.OTHER_PCS and plan.forwards_per_step > 1
-
-
-def yield_to_running(state: State) -> None:
-    """Cancels the jobs that hold up the running prompt, which may need their memory or a new plan."""
-    if not state.workflows.latest.is_blocked:
-        return
-    for job in state.list_active_jobs():
-        if state.ready_in(job) > schedule.BLOCKED_WAIT * state.forecast.seconds(job.plan, HERE):
-            jobs.fail(state, job, Reason.JOB_BLOCKS(gpu=job.gpu))

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Runs the running prompt as a direct job on the GPU that the user has chosen, so that it repeats that GPU's images."""
+"""Runs the running prompt as a job on the GPU that the user has chosen, so that it repeats that GPU's images."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from ..state import State
 from ..workers import jobs, ownership
 from ..workers.job import Phase, Purpose
 from ..workers.pool import Child
-from ..workers.worker import Stage
 from . import route_events
 from .routes import Cause
 
@@ -23,12 +22,6 @@ LISTING_SECONDS = 15.0  # A prompt waits this long for its chosen GPU to appear 
 
 
 def decide(state: State, running: Running, event: events.GPUChosen) -> None:
-    guest = event.gpu.name if event.gpu is not None and event.gpu.accepts_guests else ""
-    lacks_child = guest and running.item.plan.guest_inputs and not state.pool.has_process_for(guest)
-    if lacks_child and event.is_gpu_full and not running.has_freed_memory:
-        running.has_freed_memory = True
-        state.outbox.add(Decision(Choice.FREE_MEMORY, "a guest's job needs a child on ComfyUI's GPU too"))
-        return
     name = EVERY_GPU if event.gpu is None else event.gpu.name
     if name != running.chosen_gpu:
         running.chosen_gpu = name
@@ -47,7 +40,7 @@ def decide(state: State, running: Running, event: events.GPUChosen) -> None:
         return
     job = state.jobs.get(running.item.plan.key)
     has_stalled = stalls.should_stop_waiting(state, running, name, job)
-    reason = stalls.describe(name) if has_stalled else explain_lost_child(state, running, name)
+    reason = stalls.describe(name) if has_stalled else explain_lost_job(state, running, name)
     if reason and not running.chosen_obstacle:
         state.outbox.add(route_events.give_up(state, running, reason))
         return
@@ -55,29 +48,25 @@ def decide(state: State, running: Running, event: events.GPUChosen) -> None:
     state.outbox.add(decide_job(state, running, Purpose.CHOSEN, event.returned))
 
 
-def decide_job(
-    state: State, running: Running, purpose: Purpose, returned: Link | None = None, is_direct: bool = True
-) -> Decision:
+def decide_job(state: State, running: Running, purpose: Purpose, returned: Link | None = None) -> Decision:
     """Starts a job on Running.chosen_gpu as soon as that GPU's child is idle."""
     gpu = running.chosen_gpu
     plan = running.item.plan
-    if is_direct != (gpu in state.pool.direct_gpus) or running.chosen_obstacle:
-        reason = running.chosen_obstacle or state.explain_agent(plan, gpu) or state.household.explain_absence(gpu)
+    if gpu not in state.pool.direct_gpus or running.chosen_obstacle:
+        reason = running.chosen_obstacle or state.explain_no_worker(plan, gpu) or state.household.explain_absence(gpu)
         return Decision(Choice.COMPUTE, reason)
     job = state.jobs.get(plan.key)
     if job is not None and job.purpose is Purpose.CHOSEN:
         is_usable = job.is_done or job.phase is Phase.SAMPLING and not returned
         return Decision(Choice.USE_JOB if is_usable else Choice.WAIT, f"you chose {gpu}", job)
-    if state.pool.find_worker(gpu).stage is Stage.RELEASING:
-        return Decision(Choice.WAIT, f"{gpu}'s child is releasing its models")
     job_plan = state.find_output_plan(plan, gpu) or plan
-    missing = sorted(job_plan.inputs.keys() - list_held(job_plan, state.held)) if is_direct else []
+    missing = sorted(job_plan.inputs.keys() - list_held(job_plan, state.held))
     if missing and not running.has_computed_inputs:
         running.has_computed_inputs = True
         return Decision(Choice.COMPUTE_INPUTS, Reason.NEEDS_LOCAL_DATA(), inputs=tuple(missing))
-    child = state.pool.find_own(gpu) or state.pool.choose_child(gpu)
+    child = state.pool.find_own(gpu)
     if obstacle := Reason.NEEDS_LOCAL_DATA() if missing else _find_obstacle(state, running, child):
-        _leave_to_agent(state, running, purpose, obstacle)
+        _leave_worker(state, running, purpose, obstacle)
     elif child is not None and child.is_idle:
         running.has_had_chosen_job = True
         if not running.is_warm or purpose is Purpose.CHOSEN:
@@ -89,22 +78,26 @@ def decide_job(
     return Decision(Choice.WAIT, f"{gpu} has yet to begin it")
 
 
-def explain_lost_child(state: State, running: Running, gpu: str) -> str:
-    """Returns a clause if ComfyUI takes over from a child that will restart. The agent must not take its GPU then."""
+def explain_lost_job(state: State, running: Running, gpu: str) -> str:
+    """Returns a clause if ComfyUI computes the running prompt because its job has failed, or ""."""
     if not running.has_had_chosen_job or state.has_job(running.item) or not stalls.can_fall_back(running):
         return ""
-    scope = backoffs.identify_direct(running.item.plan, gpu)
-    will_restart = state.backoffs.find_cause(scope) is not None and not state.backoffs.is_suspended(scope)
-    return Reason.JOB_LOST(gpu=gpu) if will_restart else ""
+    plan = running.item.plan
+    if failure := state.explain_direct_backoff(plan, gpu):
+        return Reason.JOB_FAILED(gpu=gpu, error=failure)
+    if state.backoffs.find_cause(backoffs.identify_direct(plan, gpu)) is not None:
+        return Reason.JOB_LOST(gpu=gpu)
+    # A guest that has reported another version has not failed. Its GPU has no worker, and so gets a split model.
+    return Reason.JOB_WITHOUT_RESULT() if state.has_worker(plan, gpu) else ""
 
 
 def returns_to_comfyui(running: Running) -> bool:
-    """Returns whether ComfyUI, instead of the agent, computes a routed prompt that gets no job."""
+    """Returns whether ComfyUI, instead of a split model, computes a routed prompt whose job cannot start."""
     is_optional = running.route.cause is not Cause.CHOICE and stalls.can_fall_back(running)
     return is_optional or bool(running.item.plan.agent_obstacle or running.restart_obstacle)
 
 
-def _leave_to_agent(state: State, running: Running, purpose: Purpose, obstacle: str) -> None:
+def _leave_worker(state: State, running: Running, purpose: Purpose, obstacle: str) -> None:
     running.chosen_obstacle = obstacle  # The GPU changes its owner at the next update.
     if not (running.item.plan.agent_obstacle if purpose is Purpose.CHOSEN else returns_to_comfyui(running)):
         state.notes.report(Reason.AGENT_COMPUTES(cause=obstacle))
@@ -113,6 +106,6 @@ def _leave_to_agent(state: State, running: Running, purpose: Purpose, obstacle: 
 def _find_obstacle(state: State, running: Running, child: Child | None) -> str:
     if running.has_had_chosen_job:
         return Reason.JOB_WITHOUT_RESULT()
-    if child is not None or running.chosen_gpu in state.pool.guest_gpus and state.pool.list_relaying():
+    if child is not None or running.chosen_gpu in state.pool.guest_gpus:  # A guest's child needs no memory.
         return ""
     return state.shortage if state.pool.may_start() else Reason.CHILD_FAILS()

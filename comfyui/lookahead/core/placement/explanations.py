@@ -47,15 +47,14 @@ def explain_result(running: Running, end: PromptEnded) -> tuple[str, str]:
     job = running.taken_job
     route = running.route
     if end.fallback_reason:
-        return records.COMFYUI, Reason.FELL_BACK(error=end.fallback_reason)
+        return records.COMFYUI, (Reason.LEFT_JOB if job else Reason.RESTARTED)(error=end.fallback_reason)
     if plan.loaders and not end.has_run_sampler:
         return records.COMFYUI, Reason.NO_SAMPLING()
     if job is not None and end.has_hits:
         reason = route.reason if job.purpose is Purpose.ROUTED else JOB_REASONS.get(job.purpose, Reason.SAMPLED_AHEAD)()
         return job.gpu, reason if running.job else Reason.PARTLY_USED(cause=reason)
     if running.gpu:
-        reason = route.reason if route.gpu else Reason.CHOSEN_GPU()
-        return running.gpu, Reason.SAMPLED_AGAIN() if job else reason
+        return running.gpu, route.reason if route.gpu else Reason.CHOSEN_GPU()
     if plan.mode is Mode.SHARED and end.is_substituted:
         return records.CLUSTER, route.reason
     if plan.mode is Mode.EXPLICIT and plan.loaders:
@@ -77,40 +76,33 @@ def _find_blocking_failure(state: State, plan: Plan) -> str:
 
 
 def _explain_choice(state: State, plan: Plan) -> str:
-    choice = pins.find_choice(state.settings, plan)
-    if choice == options.THIS_GPU:
+    if plan.mode is Mode.EXPLICIT:
+        return Reason.EXPLICIT_LOADER() if plan.loaders else Reason.SWITCH_OFF()
+    if pins.find_choice(state.settings, plan) == options.THIS_GPU:
         return Reason.THIS_GPU_ONLY()
-    if obstacle := state.explain_no_taker(plan):
-        return obstacle
-    return Reason.ALL_SHARE_IMAGES() if choice != options.UNCHOSEN and plan.mode is Mode.SHARED else ""
+    if plan.mode is Mode.SHARED:
+        return Reason.ALL_SHARE_IMAGES()
+    return state.explain_no_taker(plan) or filters.check_workers(state, plan) or ""
 
 
-def find_idle_reason(state: State, plan: Plan, copy_progress: str = "") -> str:
+def find_idle_reason(state: State, plan: Plan) -> str:
     """Returns a clause about why the other GPUs get no job with this plan."""
-    candidates = state.candidates
-    has_own_models = plan.mode is Mode.OTHER_PCS
-    absent = next((gpu for gpu in state.household.gpus if gpu.absence and has_own_models), None)
-    has_replica = candidates.replica_count
-    has_child = state.pool.ready_count
+    others = state.household.others
+    absent = next((gpu for gpu in state.household.gpus if gpu.absence), None)
     checks = (  # The first one that applies counts.
         not state.settings.samples_ahead and Reason.EARLY_START_OFF(),
         _explain_choice(state, plan),
         state.switch.has_returned(plan) and Reason.WAS_SLOWER(),
         _find_blocking_failure(state, plan),
         state.is_paused(plan) and Reason.MISPREDICTED(),
-        not state.has_same_weights and Reason.OTHER_WEIGHTS(),
-        not state.window and Reason.OTHER_MODELS(),
+        not state.window and Reason.NEXT_HAS_NO_JOB(),
         all(item.plan.sampler_digests <= plan.sampler_digests for item in state.window) and Reason.SAME_SAMPLERS(),
-        not candidates.spare_count and absent and Reason.LEFT_OUT(gpu=absent.name, absence=absent.absence),
-        not candidates.spare_count and Reason.NO_SECOND_GPU(),
-        not candidates.home and not has_own_models and Reason.NO_FIRST_STEP(),
-        not has_replica and not candidates.has_idle and Reason.ALL_SHARE_STEPS(),
-        not has_replica and (copy_progress or Reason.NO_REPLICA()),
-        not candidates.seconds and Reason.REPLICA_LOADS(),
-        not has_child and (state.shortage or Reason.CHILD_STARTS()),
+        not others and absent and Reason.LEFT_OUT(gpu=absent.name, absence=absent.absence),
+        not others and Reason.NO_SECOND_GPU(),
+        not state.pool.ready_count and (state.shortage or Reason.CHILD_STARTS()),
         not any(map(state.has_inputs, state.window)) and Reason.TEXTS_PENDING(),
         not state.forecast.seconds(plan, HERE) and Reason.BEING_TIMED(),
-        state.has_slow_replay(plan) and Reason.SLOW_REPLAY(),
+        state.has_slow_adoption(plan) and Reason.SLOW_ADOPTION(),
     )
     return next((reason for reason in checks if reason), Reason.SOONER_HERE())
 
@@ -121,5 +113,5 @@ def explain_unused_pcs(state: State, plan: Plan, pcs: Sequence[str]) -> str:
     if gpu is None:
         return state.household.explain_absence(pcs[0])
     failure = state.backoffs.find_cause(backoffs.identify_direct(plan, gpu.name))
-    reason = state.explain_agent(plan, gpu.name) or (failure.text if failure else "")
+    reason = state.explain_no_worker(plan, gpu.name) or (failure.text if failure else "")
     return reason or (state.running.local_reason if state.running else "") or Reason.JOB_WITHOUT_RESULT()

@@ -3,9 +3,8 @@
 
 """Decides why a GPU is refused a prompt. Each filter returns a typed reason, or None if it has no objection.
 
-A *backend* is the code that computes on another GPU: a direct child in ComfyUI's PC, a guest child in another PC, or
-the agent. A child computes if it accepts the workflow, because it gives ComfyUI's own pixels. Household.usable has left
-out the absent and the excluded GPUs before.
+A job runs only on a *worker*: a direct child in ComfyUI's PC, or a guest in another PC. An agent computes only a split
+model. A *backend* is either of them. Household.usable has left out the absent and the excluded GPUs before.
 """
 
 from __future__ import annotations
@@ -16,10 +15,10 @@ from typing import TYPE_CHECKING
 from ....prompts.plan import Mode, Plan
 from ...reasons import Clause, Reason
 from ..queued import Queued
-from ..retries import backoffs, replays
+from ..retries import backoffs
 from ..timing.estimates import TOGETHER, Estimates
 from ..timing.forecast import HERE
-from .routes import MIN_SHARED_SPEEDUP, Cause, Engine, GroupDoubt, Option, Pin, name_place
+from .routes import Engine, GroupDoubt, Option, name_place
 
 if TYPE_CHECKING:
     from ..gpus import GPU
@@ -30,9 +29,11 @@ if TYPE_CHECKING:
 
 
 def _check_users_loaders(plan: Plan) -> Clause | None:
-    """Filters a direct job that has the nodes of the agent's job."""
-    if cause := replays.find_planned_reason(plan):
-        return Reason.NEEDS_REPLAY(cause=cause)
+    """Filters a job that follows the base plan with the user's loaders."""
+    if plan.mode is not Mode.OTHER_PCS:
+        return Reason.EXPLICIT_LOADER() if plan.mode is Mode.EXPLICIT else Reason.ALL_SHARE_IMAGES()
+    for name, pcs in plan.remote_files.items():
+        return Reason.REMOTE_FILE(name=name, pcs=" and ".join(pcs))
     return Reason.REFUSED_BY_CHILD(obstacle_for_child=plan.direct_obstacle) if plan.direct_obstacle else None
 
 
@@ -74,6 +75,8 @@ def _check_agent(plan: Plan) -> Clause | None:
 
 def check_workflow(state: State, plan: Plan) -> Clause | None:
     """Filters a workflow that no backend of any GPU accepts."""
+    if plan.mode is Mode.EXPLICIT and plan.loaders:
+        return Reason.EXPLICIT_LOADER()
     if not plan.targets and not plan.obstacle:
         return Reason.NO_LOADER()
     obstacle = state.explain_no_taker(plan) if plan.targets else plan.obstacle
@@ -88,7 +91,7 @@ def check_early_start(state: State, item: Queued) -> Clause | None:
     plan = item.plan
     if item.run_on:
         return Reason.RUNS_ON_CHOSEN_GPU()
-    if rejection := check_workflow(state, plan):
+    if rejection := check_workflow(state, plan) or check_workers(state, plan):
         return rejection
     if item.is_refused:
         return Reason.JOB_WITHOUT_RESULT()
@@ -108,20 +111,21 @@ def check_prompt(state: State, item: Queued, gpu: str) -> Clause | None:
     return check_owner(state, item.plan, gpu)
 
 
-def follow_as_before(state: State, plan: Plan, has_waited: bool) -> Pin:
-    """Returns the only place that the route As before allows at a prompt's turn."""
-    if state.settings.shares_images and state.household.others:
-        would_gain = not has_waited and state.switch.forecast_sharing(plan, state.forecast) >= MIN_SHARED_SPEEDUP
-        if state.switch.is_shared(plan) or would_gain:
-            return Pin(TOGETHER, Cause.SPEED, Engine.AGENT)
-    return Pin(HERE, Cause.SPEED)
-
-
 # The following functions filter the GPUs.
 
 
+def check_workers(state: State, plan: Plan) -> Clause | None:
+    """Filters a workflow if there are other GPUs, and none has a worker for it. It names the first one's cause."""
+    first = None
+    for gpu in state.household.others:
+        if (rejection := check_child(state, plan, gpu)) is None:
+            return None
+        first = first or Reason.NO_WORKER(gpu=gpu, cause=rejection)
+    return first
+
+
 def check_child(state: State, plan: Plan | None, gpu: str) -> Clause | None:
-    """Filters the child that a GPU can have. A plan of None stands for any workflow."""
+    """Filters a GPU's worker. A plan of None stands for any workflow."""
     return _check_capability(state, plan, gpu) or (None if plan is None else _check_version(state, plan, gpu))
 
 
@@ -136,16 +140,11 @@ def _check_capability(state: State, plan: Plan | None, gpu: str) -> Clause | Non
         return Reason.NOT_LISTED()
     if not listed.takes_direct_jobs:
         return Reason.NO_CHILD(inventory=listed.direct_obstacle)
-    subject = plan or state.latest and state.latest.plan
-    if listed.device_obstacle and not (subject and subject.missing_files):
-        return Reason.NO_CHILD(inventory=listed.device_obstacle)
     if not state.settings.samples_ahead:
         return Reason.SAMPLING_AHEAD_OFF()
     if not state.settings.allows_direct_jobs:
         return Reason.DIRECT_JOBS_OFF()
     if plan is not None:
-        if plan.is_video and not plan.agent_obstacle and not all(plan.classes[n].is_pure for n in plan.input_sockets):
-            return Reason.NEEDS_LOCAL_DATA()  # A worker would need that data early, but the agent does not.
         rejection = _check_guest(plan, listed) if listed.accepts_guests else _check_local_child(plan)
         if rejection:
             return rejection
@@ -166,7 +165,7 @@ def _check_version(state: State, plan: Plan, name: str) -> Clause | None:
 
 
 def check_backends(state: State, plan: Plan, place: str) -> Clause | None:
-    """Filters a place where neither the agent nor a child accepts a workflow."""
+    """Filters a place where neither a split model nor a worker can compute a workflow."""
     is_claimed = (listed := state.household.find(place)) is not None and listed.is_claimed
     rejection = _check_agent(plan) or (Reason.SHARED_WITH_COMFYUI(place=place) if is_claimed else None)
     return rejection if rejection and check_child(state, plan, place) else None
@@ -174,15 +173,17 @@ def check_backends(state: State, plan: Plan, place: str) -> Clause | None:
 
 def check_gpu(state: State, plan: Plan, gpu: str) -> Clause | None:
     """Filters the jobs of a workflow, whichever owner the GPU has now."""
-    if rejection := check_backends(state, plan, gpu):
-        return rejection
+    return check_child(state, plan, gpu) or _check_failures(state, plan, gpu)
+
+
+def _check_failures(state: State, plan: Plan, gpu: str) -> Clause | None:
     has_failed = state.backoffs.is_suspended(backoffs.identify_work(plan, gpu))
     return Reason.FAILED_JOBS(place=name_place(gpu)) if has_failed else None
 
 
 def check_partner(state: State, plan: Plan, gpu: str) -> Clause | None:
     """Filters the GPUs that could share ComfyUI's steps. Only the key of a whole sampling proves equal models."""
-    rejection = check_child(state, plan, gpu) or check_gpu(state, plan, gpu) or _check_users_loaders(plan)
+    rejection = check_gpu(state, plan, gpu) or _check_users_loaders(plan)
     if not rejection and gpu in state.versions.of_guests:  # That key covers ComfyUI's version.
         return Reason.OTHER_VERSION()
     if rejection or not state.find_output_plan(plan, gpu):
@@ -209,9 +210,8 @@ def check_new_partner(state: State, plan: Plan, gpu: str, option: Option) -> Cla
 
 def check_owner(state: State, plan: Plan, gpu: str) -> Clause | None:
     """Filters a job that would start now."""
-    if state.is_direct(plan, gpu) != (gpu in state.pool.direct_gpus):
-        return Reason.OTHER_OWNER(place=gpu)
-    return check_gpu(state, plan, gpu)
+    has_other_owner = not state.pool.find_worker(gpu).owns_gpu
+    return check_gpu(state, plan, gpu) or (Reason.OTHER_OWNER(place=gpu) if has_other_owner else None)
 
 
 def check_fit(state: State, plan: Plan, place: str, estimates: Estimates) -> Clause | None:
@@ -225,17 +225,8 @@ def check_fit(state: State, plan: Plan, place: str, estimates: Estimates) -> Cla
 
 
 def explain_agent(state: State, plan: Plan, gpu: str) -> Clause:
-    """Returns why a route to a GPU has the agent's engine."""
+    """Returns why a route to a GPU has a split model instead of a job."""
     return check_child(state, plan, gpu) or Reason.EXCEEDS_RAM()
-
-
-def allows_agents(state: State, plan: Plan, place: str) -> bool:
-    """Returns whether speed alone may give a prompt to the agents of a place.
-
-    Their kernels and formulas are not ComfyUI's. So they get an image only if the kinds of device rule out a child.
-    """
-    gpus = (gpu for gpu in state.household.usable if place in (gpu.name, TOGETHER))
-    return plan.is_video or all(gpu.device_obstacle for gpu in gpus)
 
 
 def check_move(state: State, plan: Plan, place: str, engine: Engine) -> Clause | None:
@@ -249,22 +240,24 @@ def check_move(state: State, plan: Plan, place: str, engine: Engine) -> Clause |
         return Reason.FAILED_ROUTE(place=name_place(place), failure=failure)
     if state.is_paused(plan):
         return Reason.MISPREDICTED()
-    if rejection := check_gpu(state, plan, place):
+    if rejection := check_backends(state, plan, place) or _check_failures(state, plan, place):
         return rejection
-    if engine is not Engine.COMFYUI and not allows_agents(state, plan, place):
+    if place == TOGETHER and plan.is_video:
+        return _check_video_group(state, plan, engine)
+    if engine is not Engine.COMFYUI:  # The kernels and formulas of agents are not ComfyUI's.
         return Reason.ONLY_AGENT(place=name_place(place), cause=explain_agent(state, plan, place))
     inputs = (state.find_output_plan(plan, place) or plan).inputs
-    if engine is Engine.COMFYUI and not all(plan.classes[node].is_pure for node in inputs):
-        return Reason.NEEDS_LOCAL_DATA()
-    if place == TOGETHER and state.settings.prepares_next and state.preview is not None:
+    return None if all(plan.classes[node].is_pure for node in inputs) else Reason.NEEDS_LOCAL_DATA()
+
+
+def _check_video_group(state: State, plan: Plan, engine: Engine) -> Clause | None:
+    """Filters the only split model that speed alone may choose."""
+    if state.settings.prepares_next and state.preview is not None:
         return Reason.PREPARES_NEXT()
-    can_have_job = place != TOGETHER and state.settings.samples_ahead
-    if engine is not Engine.COMFYUI and not can_have_job and (node := state.switch.find_untried_node(plan)):
+    if node := state.switch.find_untried_node(plan):
         return Reason.UNTRIED_NODE(node=node)
-    if place == TOGETHER and not state.forecast.has_timed_comfyui(plan):
+    if not state.forecast.has_timed_comfyui(plan):
         return Reason.COMFYUI_UNTIMED()
-    if place != TOGETHER or not plan.is_video:
-        return None
     if engine is not Engine.VIDEO:
         return Reason.GROUP_UNCHECKABLE(name="its model", cause="its encoders and its VAE would have to move too")
     doubt = state.routing.group_doubts.get(plan.shape, GroupDoubt("its model"))

@@ -56,7 +56,7 @@ def give_up(state: State, item: Queued, node: str, reason: str) -> None:
 
 def give_up_impossible(state: State) -> None:
     """Gives up the inputs that ComfyUI could compute early only by running a node with side effects."""
-    if not state.candidates.spare_count or not any(item.plan.input_sockets for item in state.window):
+    if not state.household.others or not any(item.plan.input_sockets for item in state.window):
         return
     known = set(state.latest.plan.digests.values() if state.latest else ()).union(state.held)
     waiting = state.list_waiting()

@@ -46,7 +46,7 @@ def _make_entries(state: State, slots: Collection[str], needs_inputs: bool) -> l
         entry = _route_entry(state, item, templates[item.plan.kind, item.plan.weights])
         job = state.jobs.get(item.plan.key)
         if digests <= sampled:  # ComfyUI's cache will have them.
-            seconds = entry.replay_seconds
+            seconds = entry.adoption_seconds
             entries.append(entry._replace(local_cost=Cost(seconds, seconds, seconds), costs={}, home=()))
             continue
         is_free = item in waiting and state.is_eligible(item) and not (job and job.is_done)
@@ -63,14 +63,12 @@ def _make_entries(state: State, slots: Collection[str], needs_inputs: bool) -> l
 
 def _make_entry(state: State, plan: Plan, gpus: Collection[str]) -> Entry:
     """Returns the entry of a prompt that has no job, and that any GPU with its files may take."""
-    candidates = state.find_candidates(plan)
-    warm = (gpu for gpu in candidates.all_seconds if gpu in gpus and state.switch.is_warm(plan, gpu))
+    warm = (gpu for gpu in state.household.others if gpu in gpus and state.switch.is_warm(plan, gpu))
     return Entry(
         local_cost=state.forecast.cost(plan, HERE),
-        replay_seconds=state.forecast.replay_seconds(plan),
+        adoption_seconds=state.forecast.adoption_seconds(plan),
         costs={gpu: state.forecast.cost(plan, gpu) for gpu in warm if state.may_take(plan, gpu)},
         models=Loaded.of(plan),
-        home=candidates.home,
     )
 
 
@@ -106,26 +104,9 @@ def _list_slots(state: State, gpus: Collection[str]) -> dict[str, Slot]:
 
 
 def list_with_child(state: State) -> list[str]:
-    """Returns the spare GPUs that get a child. If there are too few children, the most useful GPUs do."""
-    listed = state.list_spare()
-    ready = (child for child in state.pool.list_direct() if child.is_ready and state.pool.is_serving(child))
-    direct = [child.gpu for child in ready if child.gpu in listed]
-    spare = sorted(listed - state.pool.local_direct_gpus)
-    ready_count = sum(child.is_ready for child in state.pool.list_relaying())
-    if ready_count >= len(spare):
-        return direct + spare
-    busy = {job.gpu for job in state.list_active_jobs()}  # A guest ends if its child takes another GPU.
-    items: list[Queued] = [*state.window, *filter(None, [state.guess])]
-    plan = next((item.plan for item in items if state.is_eligible(item)), Plan())
-
-    def rank(gpu: str) -> tuple[bool, bool, bool, bool, float]:
-        has_child = state.pool.find_own(gpu) is not None
-        keeps_child = has_child and state.pool.is_growing
-        is_failing = not state.may_try(plan, gpu) or state.backoffs.is_suspended(Scope(Attempt.ANY_JOB, gpu))
-        seconds = state.forecast.seconds(plan, gpu) * (1.0 if has_child else schedule.SLOW)  # A move costs time.
-        return gpu not in busy, not keeps_child, is_failing, not state.switch.is_warm(plan, gpu), seconds
-
-    return direct + sorted(spare, key=rank)[:ready_count]
+    """Returns the spare GPUs whose child is ready, or already has a job."""
+    children = ((gpu, state.pool.find_own(gpu)) for gpu in sorted(state.list_spare()))
+    return [gpu for gpu, child in children if child is not None and (child.is_ready or child.job is not None)]
 
 
 def forecast_first_turn(state: State) -> float:
@@ -138,5 +119,5 @@ def forecast_first_turn(state: State) -> float:
         return state.forecast.seconds(state.latest.plan, HERE)
     job = running.job if running.is_placed else state.jobs.get(plan.key)
     if job is not None:
-        return max(state.ready_in(job), state.forecast.replay_seconds(plan) - (state.now - running.pace.start))
+        return max(state.ready_in(job), state.forecast.adoption_seconds(plan) - (state.now - running.pace.start))
     return state.forecast.remaining(state.now, plan, running.gpu or running.route.gpu, running.pace)

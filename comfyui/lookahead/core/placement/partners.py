@@ -135,7 +135,7 @@ def _is_worth_waiting(running: Running, event: events.RowsMissing) -> bool:
 def _start_job(state: State, running: Running, sampler: str, partner: Partner) -> None:
     """Only an unequal partner may cost a queued prompt its job, or the agent its GPU."""
     gpu = partner.gpu
-    child = state.pool.find_own(gpu) or state.pool.choose_child(gpu) if gpu in state.pool.direct_gpus else None
+    child = state.pool.find_own(gpu) if gpu in state.pool.direct_gpus else None
     if child is None:
         if not partner.is_equal and running.chosen_gpu != gpu:
             running.chosen_gpu = gpu

@@ -36,8 +36,6 @@ def name_model(plan: Plan) -> str:
 
 
 def find_choice(settings: Settings, plan: Plan) -> str:
-    if not settings.uses_other_gpus:
-        return options.UNCHOSEN
     return settings.model_routes and dict(settings.model_routes).get(name_model(plan)) or settings.route
 
 
@@ -52,7 +50,7 @@ def find_place(household: Household, origin: Origin) -> str | None:
 
 
 def follow_choice(choice: str, household: Household) -> Finding:
-    if choice in (options.UNCHOSEN, options.AUTOMATIC):
+    if choice == options.AUTOMATIC:
         return Finding()
     if choice == options.THIS_GPU:
         return Finding(Pin(HERE, Cause.CHOICE))

@@ -30,7 +30,7 @@ def decide(state: State, running: Running, event: events.PlacementAsked) -> None
         _report_staying(state, running, plan.obstacle)
     can_move = plan.moves and plan.targets and not event.must_stay and not running.has_given_up_gpu
     placement = _choose(state, running, event.job, event.household or Household()) if can_move else None
-    if placement is not None and plan.agent_obstacle and not placement.is_direct:
+    if placement is not None and plan.agent_obstacle and not placement.keeps_loaders:
         _report_staying(state, running, state.explain_direct_backoff(plan, placement.gpu) or plan.agent_obstacle)
         placement = None
     if placement is not None and running.restart_obstacle and not placement.keeps_loaders:
@@ -55,7 +55,7 @@ def _choose_kept_files(state: State, plan: Plan, event: events.PlacementAsked) -
 
 
 def _reject_job(state: State, running: Running, obstacle: str) -> None:
-    """If a direct child owns the GPU of the route, the agent takes that GPU only for a prompt that needs it."""
+    """ComfyUI computes a prompt whose job cannot be used. If it cannot, that prompt gets a split model."""
     route = running.route
     if not route.gpu:
         _report_staying(state, running, obstacle)
@@ -82,11 +82,8 @@ def _choose(state: State, running: Running, job: Job | None, household: Househol
             return _place_job(job)
         return place_on_agent(plan, route.gpu, state.household) if route.gpu else None
     if chosen := household.resolve(run_on):
-        placement = dataclasses.replace(place_on_agent(plan, chosen.name, household), is_forced=True)
-        if job is None:
-            return placement
-        nodes = _place_job(job).on_cluster
-        return dataclasses.replace(placement, on_cluster=nodes, keeps_loaders=True, is_direct=True)
+        placement = place_on_agent(plan, chosen.name, household) if job is None else _place_job(job)
+        return dataclasses.replace(placement, is_forced=True)
     if run_on and route.is_required:  # The cluster waits for that PC.
         return place_on_agent(plan, run_on, state.household)
     if not run_on and (route.is_required or household.others):
@@ -107,15 +104,14 @@ def _place_together(state: State, plan: Plan, engine: Engine, household: Househo
 
 
 def place_on_agent(plan: Plan, gpu: str, household: Household) -> Placement:
-    """Returns the placement with the cluster's loaders. An empty gpu stands for all GPUs together."""
+    """Returns the placement of a split model. An empty gpu stands for all GPUs together."""
     excludes = household.list_excludes(gpu) if gpu else household.shared_excludes
     return Placement(gpu, excludes, _leave_out_inputs(plan, plan.child_prompt))
 
 
 def _place_job(job: Job) -> Placement:
     nodes = _leave_out_inputs(job.own_plan, job.list_nodes())
-    keeps_loaders = job.is_direct or not job.replay_reason
-    return Placement(job.gpu, job.excludes, nodes, keeps_loaders=keeps_loaders, is_direct=job.is_direct)
+    return Placement(job.gpu, (), nodes, keeps_loaders=True)
 
 
 def _leave_out_inputs(plan: Plan, nodes: Iterable[str]) -> frozenset[str]:

@@ -62,7 +62,7 @@ def prepare(state: State) -> None:
 
 def choose(state: State, event: events.RouteAsked) -> None:
     item = event.item
-    if not situations.is_routed(state, item):
+    if not situations.is_automatic(state, item):
         state.outbox.add(RouteChosen(Route(is_required=bool(item.plan.remote_files))))
         return
     for gpu in state.household.others if item.plan.needs_guest else ():  # A backoff could only fail this prompt.
@@ -98,22 +98,24 @@ def choose_after_exhaustion(state: State, running: Running, event: events.Memory
         return
     situation = situations.describe(state, item, state.queue_length, is_at_turn=True)
     route = routes.choose_route(dataclasses.replace(situation, pin=None, is_required=bool(situation.awaited)))
-    agent_obstacle = event.agent_obstacle or explain_untried(state, plan)
-    # A worker's job may leave a node to ComfyUI's full GPU. Engine.VIDEO would leave it the encoders and decoders.
-    if route.place == TOGETHER or not agent_obstacle:
+    if route.place == TOGETHER:  # Engine.VIDEO would leave the encoders and decoders to ComfyUI's full GPU.
         route = dataclasses.replace(route, engine=Engine.AGENT)
-    obstacle = event.obstacle or (agent_obstacle if route.engine is Engine.AGENT else "")
+    if route.engine is Engine.AGENT:
+        obstacle = event.obstacle or event.agent_obstacle or explain_untried(state, plan)
+    else:  # Without an output plan, a job has the same nodes as a split model.
+        has_same_nodes = not plan.agent_obstacle and state.find_output_plan(plan, route.place) is None
+        obstacle = event.obstacle or (event.agent_obstacle if has_same_nodes else "")
     if route.place == HERE:
         advice = route_times.find_estimates(state, subject).advice
         state.outbox.add(Refusal(Reason.NO_OTHER_ROUTE(advice=advice).strip()))
     elif obstacle:
-        state.outbox.add(Refusal(Reason.CANNOT_CONTINUE(cause=obstacle, place=routes.name_place(route.place))))
+        state.outbox.add(Refusal(Reason.CANNOT_RESTART(cause=obstacle, place=routes.name_place(route.place))))
     else:
         state.outbox.add(RouteChosen(dataclasses.replace(route, is_required=True)))
 
 
 def explain_untried(state: State, plan: Plan) -> str:
-    """Returns a clause if a restart with an agent's models would repeat a node that may have side effects, or ""."""
+    """Returns a clause if a restart with a split model would repeat a node that may have side effects, or ""."""
     node = state.switch.find_untried_node(plan)
     return node and Reason.WOULD_RUN_TWICE(node=node)
 
@@ -121,7 +123,7 @@ def explain_untried(state: State, plan: Plan) -> str:
 def _find_wait_seconds(state: State, item: Queued, situation: Situation, route: Route, request_age: float) -> float:
     """Returns how long a better basis for the choice is worth waiting for, or infinity until that is asked again."""
     choice = pins.find_choice(state.settings, item.plan)
-    if choice == options.UNCHOSEN or situation.obstacle or choice == options.THIS_GPU and not situation.lacks_files:
+    if situation.obstacle or choice == options.THIS_GPU and not situation.lacks_files:
         return 0.0
     if not state.origins.is_restored:
         return ESTIMATE_SECONDS
@@ -159,7 +161,7 @@ def begin(state: State, running: Running, route: Route) -> None:
     """Follows the route of a prompt that has begun."""
     item = running.item
     running.route = route
-    if not situations.is_routed(state, item):
+    if not situations.is_automatic(state, item):
         return
     plan = route_times.unshare(item.plan)
     waiting = state.routing.count_waiting(state.now, state.queue_length)
@@ -170,10 +172,6 @@ def begin(state: State, running: Running, route: Route) -> None:
         running.local_reason = route.reason
     if route.warning:
         state.notes.report(route.warning)
-    if not situations.is_automatic(state, item):
-        if route.place == TOGETHER and state.switch.begin_sharing(plan, state.forecast):
-            state.outdate_plans()
-        return
     if route.place != HERE:
         state.outbox.log(f"this prompt runs on {routes.name_place(route.place)}, because {route.reason}")
     if route.cold_gpu in state.list_idle_others():
@@ -183,8 +181,6 @@ def begin(state: State, running: Running, route: Route) -> None:
         results = {plan.digests[node] for node in plan.sampled}
         state.held = {digest: outputs for digest, outputs in state.held.items() if digest not in results}
     remember(state, running)
-    if route_times.find_estimates(state, route_times.make_subject(state, plan)).exceeds_ram:
-        jobs.require_replay(state, plan, Reason.REPLAY_FOR_RAM())
     job = state.jobs.get(item.plan.key)
     running.has_had_job_before = job is not None
     if job is not None and (pin := state.find_pin(item).pin) and not state.follows_pin(pin, plan, job.gpu):

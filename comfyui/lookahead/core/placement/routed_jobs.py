@@ -18,7 +18,7 @@ from .routes import Cause, Engine, Route
 
 
 def decide_turn(state: State, running: Running) -> Decision:
-    """With COMPUTE, the agent of the route's GPU computes the prompt, or ComfyUI if the route has changed."""
+    """With COMPUTE, the prompt gets a split model on the route's GPU, or stays in ComfyUI if the route has changed."""
     route = running.route
     job = state.jobs.get(running.item.plan.key)
     if job is not None and (job.gpu != route.gpu or job.error and not job.has_sampled):
@@ -30,28 +30,19 @@ def decide_turn(state: State, running: Running) -> Decision:
         return route_events.give_up(state, running, delay)
     if job is not None:
         running.has_had_chosen_job = True
-        # With a direct job, ComfyUI loads its own models meanwhile. They take over if that job fails.
-        may_overlap = job.is_direct and job.phase is Phase.STARTING and route.cause is Cause.SPEED
+        # ComfyUI loads its own models meanwhile. They take over if that job fails.
+        may_overlap = job.phase is Phase.STARTING and route.cause is Cause.SPEED
         can_begin = job.has_sampled or job.phase is Phase.SAMPLING or may_overlap
         return Decision(Choice.USE_JOB if can_begin else Choice.WAIT, route.reason, job)
-    if reason := chosen.explain_lost_child(state, running, route.gpu):
+    if reason := chosen.explain_lost_job(state, running, route.gpu):
         return route_events.give_up(state, running, reason)
-    if route.engine is not Engine.COMFYUI and not _needs_relaying_job(state, running):
+    if route.engine is not Engine.COMFYUI:
         return Decision(Choice.COMPUTE, route.reason)
     cut = state.cut_job(running.item, route.gpu, state.held)
-    if cut.missing and route.engine is not Engine.COMFYUI:
-        return route_events.give_up(state, running, Reason.NEEDS_LOCAL_DATA())
     if not cut.targets and not running.item.unavailable:
         running.route = Route(HERE, Reason.HAS_RESULT(), Cause.CACHE)
         return Decision(Choice.COMPUTE, running.route.reason)
     return _start_job(state, running)
-
-
-def _needs_relaying_job(state: State, running: Running) -> bool:
-    """Returns whether a confined child must run an unknown node before ComfyUI gives it the cluster's model."""
-    route = running.route
-    is_optional = route.cause is Cause.SPEED and route.engine is Engine.AGENT and bool(route.gpu)
-    return is_optional and bool(state.switch.find_untried_node(running.item.plan))
 
 
 def _start_job(state: State, running: Running) -> Decision:
@@ -61,7 +52,7 @@ def _start_job(state: State, running: Running) -> Decision:
         state.shortage = ""  # It may be about another kind of child.
         state.outbox.tick_soon()
     ownership.update(state)
-    decision = chosen.decide_job(state, running, Purpose.ROUTED, is_direct=route.engine is Engine.COMFYUI)
+    decision = chosen.decide_job(state, running, Purpose.ROUTED)
     if decision.choice is Choice.COMPUTE and chosen.returns_to_comfyui(running):
         return route_events.give_up(state, running, Reason.NO_JOB(gpu=route.gpu, cause=decision.reason))
     return decision

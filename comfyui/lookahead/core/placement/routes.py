@@ -32,8 +32,8 @@ MAX_REPAYING_PROMPTS = 3  # The setup of all GPUs together must be repaid within
 class Engine(enum.Enum):
     """The code that computes. The values are stored."""
 
-    COMFYUI = "comfyui"  # ComfyUI itself, or a direct child.
-    AGENT = "agent"
+    COMFYUI = "comfyui"  # ComfyUI itself, or a worker.
+    AGENT = "agent"  # A split model.
     MIXED = "mixed"  # Agents whose GPUs may share a forward although they round differently.
     VIDEO = "video"  # Agents compute only the diffusion models, and ComfyUI keeps the encoders and the VAE.
 
@@ -189,7 +189,7 @@ def _choose(situation: Situation) -> Route:
     if situation.need:
         return _choose_fitting(situation)
     if (repeats := situation.repeats) is not None:
-        # Replaced loaders stay, so that ComfyUI loads nothing. A direct job would only repeat finished work.
+        # Replaced loaders stay, so that ComfyUI loads nothing. A job would only repeat finished work.
         place = HERE if repeats.engine is Engine.COMFYUI else repeats.place
         return _make_route(situation, place, Reason.HAS_RESULT(), Cause.CACHE, repeats.engine)
     if not situation.allows_single_images:
@@ -216,8 +216,6 @@ def _make_route(situation: Situation, place: str, reason: str, cause: Cause, eng
 
 
 def _explain_pin(pin: Pin) -> str:
-    if pin.cause is Cause.SPEED:  # The route is As before.
-        return Reason.SHARED_WORKFLOW() if pin.place == TOGETHER else ""
     return Reason.CHOSEN_IN_TAB() if pin.cause is Cause.CHOICE else Reason.SAME_ROUTE()
 
 
@@ -242,13 +240,14 @@ def _find_best(situation: Situation, gpus: list[str]) -> str:
 
 
 def _choose_fitting(situation: Situation) -> Route:
-    """Prefers one GPU, because all GPUs together include the one that lacks the memory or the files."""
+    """Prefers a worker, and then one agent, because all GPUs together include the GPU that lacks memory or files."""
     fitting = {place: option for place, option in situation.options.items() if place != HERE and not option.obstacle}
     if not situation.is_required and not situation.has_failed_here:
         fitting = {place: option for place, option in fitting.items() if not option.has_failed}
     gpus = [place for place in fitting if place != TOGETHER]
     working = [gpu for gpu in gpus if not fitting[gpu].has_failed and not fitting[gpu].has_failed_jobs]
-    place = _find_best(situation, [gpu for gpu in gpus if not fitting[gpu].doubt] or working or gpus)
+    workers = [gpu for gpu in working if fitting[gpu].engine is Engine.COMFYUI]
+    place = _find_best(situation, [gpu for gpu in gpus if not fitting[gpu].doubt] or workers or working or gpus)
     if place == HERE and TOGETHER in fitting:
         place = TOGETHER
     elif place == HERE and situation.is_required:  # The cluster then waits for the absent PC, or says what would fit.

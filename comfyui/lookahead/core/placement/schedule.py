@@ -24,7 +24,6 @@ TOLERANCE = 0.1  # The error of a forecast. A result that is this late can count
 MAX_WAIT = 0.9  # ComfyUI computes a prompt itself if the result is later than this.
 GUESS_WAIT = 0.5  # The same for a prompt that was begun before Run, because its GPU can begin the next one instead.
 LOADING_WAIT = 0.5  # This limit applies to a job that is still loading its models.
-BLOCKED_WAIT = 0.25  # The running prompt waits this long for a job that holds memory that it needs.
 # A GPU is slow if it needs more than this multiple of another's time. Transfers and noise take an equal one to 1.3.
 SLOW = 1.5
 
@@ -41,7 +40,7 @@ class Entry(NamedTuple):
     """The forecasts for one queued prompt."""
 
     local_cost: Cost  # In ComfyUI, without a job.
-    replay_seconds: float  # In ComfyUI, with a finished job.
+    adoption_seconds: float  # In ComfyUI, with a finished job.
     costs: Mapping[str, Cost]  # By the GPUs that may take it.
     models: Loaded = Loaded()
     job: Underway | None = None
@@ -100,7 +99,7 @@ def _assign_by(policy: _Policy, comfyui: Slot, queue: Sequence[Entry], gpus: dic
     last_uses = {entry.models.files: position for position, entry in enumerate(queue) if entry.costs and not entry.job}
     for position, entry in enumerate(queue):
         local_seconds = entry.local_cost[own_models.compare(entry.models)]
-        saved_seconds = local_seconds - entry.replay_seconds
+        saved_seconds = local_seconds - entry.adoption_seconds
         available = gpus if saved_seconds >= MIN_SAVED_SECONDS else {}
         if policy.keeps_models:
             available = {
@@ -124,7 +123,7 @@ def _assign_by(policy: _Policy, comfyui: Slot, queue: Sequence[Entry], gpus: dic
         if offer.is_new:
             assignments.append(Assignment(position, offer.gpu, gpus[offer.gpu].free_in))
             gpus[offer.gpu] = Slot(offer.ready_in, entry.models)
-        turn = max(turn, offer.ready_in) + entry.replay_seconds
+        turn = max(turn, offer.ready_in) + entry.adoption_seconds
     return Schedule(assignments, too_late, turn)
 
 
@@ -172,5 +171,5 @@ def _ends_with_less_waiting(turn: float, rest: Sequence[Entry], gpus: dict[str, 
         waited_seconds += max(0.0, offer.ready_in - turn)
         if waited_seconds > max_seconds:
             return False
-        turn = max(turn, offer.ready_in) + entry.replay_seconds
+        turn = max(turn, offer.ready_in) + entry.adoption_seconds
     return True

@@ -24,14 +24,9 @@ from .division import Partner
 from .routes import MIN_SHARED_SPEEDUP, Cause, Engine, Option, Pin, Sharing, Situation
 
 
-def is_routed(state: State, item: Queued) -> bool:
-    """Returns False if the switch is off, or if the prompt itself says where it runs."""
-    return state.settings.uses_other_gpus and bool(item.plan.moves) and not item.run_on
-
-
 def is_automatic(state: State, item: Queued) -> bool:
-    """Returns whether a prompt follows the menu. Automatic also decides if the chosen GPU is absent."""
-    return is_routed(state, item) and pins.find_choice(state.settings, item.plan) != options.UNCHOSEN
+    """Returns whether a prompt follows the menu. It does not if the switch is off, or if it says where it runs."""
+    return state.settings.uses_other_gpus and bool(item.plan.moves) and not item.run_on
 
 
 def find_subject(state: State, item: Queued) -> Subject | None:
@@ -59,7 +54,7 @@ def describe(state: State, item: Queued, waiting: int = 0, is_at_turn: bool = Fa
             warning = obstacle if pin and pin.place != HERE else ""
         return Situation(by_place, obstacle=obstacle, warning=warning)
     if not is_automatic(state, item):
-        return Situation(by_place, pin=filters.follow_as_before(state, plan, has_waited))
+        return Situation(by_place, allows_single_images=False)
     if pin is not None and pin.engine is Engine.COMFYUI and by_place[pin.place].engine is not pin.engine:
         warning = Reason.ORIGIN_HAS_AGENT(place=pin.place, cause=filters.explain_agent(state, plan, pin.place))
         pin = None
@@ -122,7 +117,7 @@ def _is_ready_to_share(state: State, plan: Plan, partner: Partner) -> bool:
     """An equal GPU loads the models while ComfyUI does. The first step would wait for an unequal one."""
     worker = state.pool.find_worker(partner.gpu)
     child = state.pool.find_own(partner.gpu)
-    if child is None or not child.is_ready or not worker.is_direct or not worker.has_child:
+    if child is None or not child.is_ready or not worker.owns_gpu or not worker.has_child:
         return False
     return partner.is_equal or route_times.find_change(state, plan, partner.gpu, Engine.COMFYUI) is not Change.FILES
 
@@ -135,10 +130,10 @@ def _list_options(
     engines = {HERE: Engine.COMFYUI}
     for gpu in state.household.others:
         has_ram = not estimates.exceeds_ram or plan.missing_files
-        engines[gpu] = Engine.COMFYUI if state.is_direct(plan, gpu) and has_ram else Engine.AGENT
+        engines[gpu] = Engine.COMFYUI if state.has_worker(plan, gpu) and has_ram else Engine.AGENT
     is_pinned = pin is not None and pin.place == TOGETHER
-    if state.household.others and (is_needed or is_pinned or filters.allows_agents(state, plan, TOGETHER)):
-        can_keep_parts = is_automatic(state, item) and not plan.remote_files and not estimates.exceeds_ram
+    if state.household.others and (is_needed or is_pinned or plan.is_video):
+        can_keep_parts = not plan.remote_files and not estimates.exceeds_ram
         usual = Engine.VIDEO if plan.is_video and can_keep_parts else Engine.AGENT
         engines[TOGETHER] = pin.engine if pin and pin.place == TOGETHER and pin.engine else usual
     jobs = state.list_computing_jobs() if is_at_turn else []

@@ -29,7 +29,7 @@ def start_missing_job(state: State, running: Running) -> None:
     is_unserved = plan.mode is Mode.OTHER_PCS and not state.has_job(item) and not running.is_repetition
     if not is_unserved or running.route.gpu or not state.records.has_waited(item.id):
         return
-    if not state.settings.samples_ahead or not state.is_eligible(item) or state.has_slow_replay(plan):
+    if not state.settings.samples_ahead or not state.is_eligible(item) or state.has_slow_adoption(plan):
         return
     gpu = outlook.choose_gpu_at_turn(state, item)
     child = state.pool.find_own(gpu) if gpu else None
@@ -41,7 +41,7 @@ def start_missing_job(state: State, running: Running) -> None:
 
 def decide_turn(state: State, running: Running) -> Decision:
     """A job on another GPU than the route's is used too, unless it is late. Fixed routes have no such jobs."""
-    if running.has_restarted and running.route.engine is Engine.AGENT:  # A job could miss, and ComfyUI's GPU is full.
+    if running.has_restarted and running.route.engine is Engine.AGENT:  # A job may lack the node that has failed.
         return Decision(Choice.COMPUTE, running.route.reason)
     gpu = running.route.gpu
     job = state.jobs.get(running.item.plan.key)
@@ -56,24 +56,19 @@ def _decide_about_job(state: State, running: Running) -> Decision:
     job = state.jobs.get(running.item.plan.key)
     if job is None:
         return Decision(Choice.COMPUTE, running.local_reason)
-    if state.has_slow_replay(job.plan):
-        return Decision(Choice.COMPUTE, Reason.SLOW_REPLAY())
+    if state.has_slow_adoption(job.plan):
+        return Decision(Choice.COMPUTE, Reason.SLOW_ADOPTION())
     if job.has_sampled:
         return Decision(Choice.USE_JOB, f"{job.gpu} has sampled it", job)
-    replaces_loaders = job.plan.mode is Mode.OTHER_PCS
-    if job.answer_bytes and not replaces_loaders and not job.has_other_class:
-        return Decision(Choice.USE_JOB, "any replica can compute the steps that its job lacks", job)
     if job.error:
         return Decision(Choice.COMPUTE, Reason.JOB_FAILED(gpu=job.gpu, error=job.error))
-    if job.phase is not Phase.SAMPLING and replaces_loaders and not _may_await_first_step(state, running, job):
+    if job.phase is not Phase.SAMPLING and not _may_await_first_step(state, running, job):
         return Decision(Choice.COMPUTE, Reason.JOB_NOT_BEGUN(gpu=job.gpu))
     max_wait = schedule.GUESS_WAIT if job.purpose is Purpose.GUESS else schedule.MAX_WAIT
     if obstacle := _find_wait_obstacle(state, running, job, max_wait):
         return Decision(Choice.COMPUTE, obstacle)
-    # Loaders are replaced only after a confined child has run the nodes before the sampler.
-    can_begin = job.phase is Phase.SAMPLING or job.phase is Phase.STARTING and not replaces_loaders
     reason = f"{job.gpu} is expected to finish it sooner than ComfyUI"
-    return Decision(Choice.USE_JOB if can_begin else Choice.WAIT, reason, job)
+    return Decision(Choice.USE_JOB if job.phase is Phase.SAMPLING else Choice.WAIT, reason, job)
 
 
 def _may_await_first_step(state: State, running: Running, job: Job) -> bool:
@@ -87,7 +82,7 @@ def _may_await_first_step(state: State, running: Running, job: Job) -> bool:
 
 
 def decide_wait(state: State, running: Running) -> Decision:
-    """Decides about an answer that the replayed job does not have yet."""
+    """Decides about a result that the running prompt's job does not have yet."""
     job = running.job
     if job is None or job.is_done:
         return Decision(Choice.COMPUTE, "its job has ended")
@@ -118,30 +113,13 @@ def _count_saved_seconds(state: State, running: Running) -> float:
     if gpu := running.route.gpu:
         return state.forecast.seconds(plan, gpu)
     local_seconds = state.forecast.seconds(plan, HERE, state.own_models.compare(Loaded.of(plan)))
-    return local_seconds - state.forecast.replay_seconds(plan)
+    return local_seconds - state.forecast.adoption_seconds(plan)
 
 
 def _forecast_wait(state: State, job: Job) -> float:
     """Until a GPU is measured, its job is assumed to continue as slowly as it has begun."""
     pace = job.pace
-    if job.plan.mode is not Mode.OTHER_PCS or not pace.done or state.forecast.is_measured(job.plan, job.gpu):
+    if not pace.done or state.forecast.is_measured(job.plan, job.gpu):
         return state.ready_in(job)
     remaining_steps = pace.count_steps(job.plan) - pace.done
     return max(state.ready_in(job), remaining_steps * pace.max_step_seconds)
-
-
-def decide_after_miss(state: State, running: Running) -> Decision:
-    """Decides whether the job's GPU computes the rest of a prompt, or ComfyUI's own model starts it again."""
-    job = running.taken_job
-    if job is None:
-        return Decision(Choice.COMPUTE, "it has no job")
-    plan = job.plan
-    if running.route.cause is not Cause.SPEED:
-        return Decision(Choice.USE_JOB, running.route.reason, job)
-    if not all(plan.classes[node].is_pure or node in plan.moves for node, _ in plan.objects):
-        # Such a node may have caused the miss by counting.
-        return Decision(Choice.USE_JOB, "a node that builds its model would run again", job)
-    remaining = 1 - running.pace.done / max(1, running.pace.count_steps(plan))
-    if remaining * state.forecast.seconds(plan, job.gpu) > schedule.SLOW * state.forecast.seconds(plan, HERE):
-        return Decision(Choice.COMPUTE, Reason.JOB_DIFFERS(gpu=job.gpu))
-    return Decision(Choice.USE_JOB, f"{job.gpu} is not much slower than ComfyUI", job)

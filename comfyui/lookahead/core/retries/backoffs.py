@@ -20,28 +20,23 @@ HOUR = 3600.0
 DAY = 24 * HOUR
 MAX_SCOPES = 128  # The table keeps so many scopes for each kind of attempt.
 MAX_DOUBLINGS = 20
-REPEATED_LOAD_SECONDS = 30.0  # The coordinator may repeat a failed load's error this long.
 
 
 class Attempt(enum.Enum):
     """The kinds of attempt that a backoff can suspend."""
 
     RESTART = enum.auto()  # The pool starts a child after it has lost one.
-    LOW_INTEGRITY = enum.auto()  # A child starts at Windows' low integrity level. Relaying ones have no GPU here.
+    LOW_INTEGRITY = enum.auto()  # A child starts at Windows' low integrity level. Those of guests have no GPU here.
     PACK = enum.auto()  # A child imports a node pack. The cause is the rest of a sentence about that pack.
     ANY_JOB = enum.auto()  # A GPU takes any queued prompt.
     WORK = enum.auto()  # A GPU takes one workflow, or a child starts. The tab lists these failures.
-    DIRECT = enum.auto()  # A direct child computes on a GPU. The agent does so during the backoff.
+    DIRECT = enum.auto()  # A GPU has a worker, for one workflow or for all.
     READINESS = enum.auto()  # A GPU runs its readiness job.
     ROUTE = enum.auto()  # A single prompt moves to another place.
     TRIAL = enum.auto()  # A GPU that seems slower than its estimate is measured again.
-    LARGER_CAP = enum.auto()  # A job starts again with twice the memory on ComfyUI's GPU.
     PREDICTION = enum.auto()  # A workflow gets jobs although earlier ones have differed from their prompts.
     EQUAL_INPUTS = enum.auto()  # ComfyUI expects a node to have the input tensors that it had in its job.
-    ADOPTION = enum.auto()  # ComfyUI adopts the nodes of an agent's jobs. It replays forwards during the backoff.
     SPEEDUP = enum.auto()  # A workflow leaves ComfyUI although that has made it slower.
-    SHARING = enum.auto()  # All GPUs share a workflow's images with the route As before.
-    ENCODER = enum.auto()  # An agent loads a text encoder.
     DATA_NODE = enum.auto()  # A child runs a data node or a pack's node. The cause is the name of its class.
 
 
@@ -69,18 +64,13 @@ POLICIES = {
     Attempt.READINESS: Policy(1, 1, 2.0, 5 * MINUTE),
     Attempt.ROUTE: Policy(1, 1, MINUTE, HOUR),
     Attempt.TRIAL: Policy(1, 1, 30 * MINUTE, 30 * MINUTE),
-    Attempt.LARGER_CAP: Policy(3, 3),
     Attempt.PREDICTION: Policy(2, 2, MINUTE, HOUR),  # One miss may come from a replaced file.
     Attempt.EQUAL_INPUTS: Policy(2, 2),
-    Attempt.ADOPTION: Policy(1, 1),
     Attempt.SPEEDUP: Policy(3, 3),
-    Attempt.SHARING: Policy(1, 1),
-    Attempt.ENCODER: Policy(1, 1),
     Attempt.DATA_NODE: Policy(1, 1),
 }
 # These causes may pass by themselves, so their stages override POLICIES.
 TRANSIENT_POLICIES = {
-    (Attempt.WORK, failures.RAM): Policy(3, 6, MINUTE, MINUTE),
     (Attempt.DIRECT, failures.PROCESS): Policy(3, 6, 10 * MINUTE, DAY),
     (Attempt.DIRECT, failures.START): Policy(2, 2, HOUR, DAY),
     (Attempt.DIRECT, failures.GPU): Policy(2, 2, 10 * MINUTE, DAY),  # Windows' second child has normal integrity.
@@ -88,20 +78,10 @@ TRANSIENT_POLICIES = {
     (Attempt.DIRECT, failures.RAM): Policy(1, 1, 10 * MINUTE, HOUR),  # A guest's PC is below its RAM reserve.
     (Attempt.DIRECT, failures.COPY): Policy(1, 1, 10 * MINUTE, DAY),
     (Attempt.ROUTE, failures.UNSHARED): Policy(3, 3, HOUR, DAY),  # A replica may still have been loading.
-    (Attempt.READINESS, failures.PLAN): Policy(1, 1, 5.0, 5.0),
 }
 # These backoffs describe a workflow or its nodes instead of a GPU or a child, so a change of the settings keeps them.
 ABOUT_WORKFLOWS = frozenset(
-    {
-        Attempt.PACK,
-        Attempt.PREDICTION,
-        Attempt.EQUAL_INPUTS,
-        Attempt.ADOPTION,
-        Attempt.SPEEDUP,
-        Attempt.SHARING,
-        Attempt.ENCODER,
-        Attempt.DATA_NODE,
-    }
+    {Attempt.PACK, Attempt.PREDICTION, Attempt.EQUAL_INPUTS, Attempt.SPEEDUP, Attempt.DATA_NODE}
 )
 
 
@@ -114,8 +94,7 @@ class Scope(NamedTuple):
 
 
 RESTART = Scope(Attempt.RESTART)
-CHILD = Scope(Attempt.WORK)  # A relaying child starts.
-LOADERS = Scope(Attempt.WORK, work="loaders")  # A new child runs a workflow's loaders without a job.
+CHILD = Scope(Attempt.WORK)  # The process of a guest's child starts.
 
 
 def identify_work(plan: Plan, gpu: str) -> Scope:
@@ -163,13 +142,10 @@ class Backoffs:
         rows = self._table[scope.attempt]
         earlier = rows.get(scope, Backoff(failure, now, now, 0, 0))
         repeats = earlier.identical if earlier.cause.is_identical(failure) else 0
-        if repeats and failure.stage == failures.LOAD and now - earlier.time < REPEATED_LOAD_SECONDS:
-            rows[scope] = earlier
-        else:
-            policy = TRANSIENT_POLICIES.get((scope.attempt, failure.stage), POLICIES[scope.attempt])
-            doubled = min(policy.max_seconds, 2 * (earlier.expiry - earlier.time))  # Another error is no recovery.
-            expiry = now + max(doubled, policy.find_seconds(repeats + 1, earlier.total + 1))
-            rows[scope] = Backoff(failure, now, expiry, repeats + 1, earlier.total + 1)
+        policy = TRANSIENT_POLICIES.get((scope.attempt, failure.stage), POLICIES[scope.attempt])
+        doubled = min(policy.max_seconds, 2 * (earlier.expiry - earlier.time))  # Another error is no recovery.
+        expiry = now + max(doubled, policy.find_seconds(repeats + 1, earlier.total + 1))
+        rows[scope] = Backoff(failure, now, expiry, repeats + 1, earlier.total + 1)
         return self.is_suspended(scope)
 
     def find_cause(self, scope: Scope) -> Failure | None:

@@ -19,12 +19,12 @@ MAX_ERROR_CHARACTERS = 2000
 
 # The stages on ComfyUI's PC. Those on the cluster are in endpoint/faults.py.
 START = "start"  # of ComfyUI in a child
-GPU = "gpu"  # a child opens ComfyUI's GPU
+GPU = "gpu"  # a direct child opens its GPU
 PACK = "pack"  # a child imports a node pack
 PROCESS = "process"  # a child crashes or hangs
 STALL = "stall"  # A job is silent for much longer than forecast, and its child has not been ended.
-CHILD_MEMORY = "child_memory"  # a job allocates memory on ComfyUI's GPU
-TEST = "test"  # a node of the readiness job runs in a child
+CHILD_MEMORY = "child_memory"  # a worker allocates memory
+TEST = "test"  # the smoke test runs
 PREPARE = "prepare"  # ComfyUI prepares a job
 NODE = "node"  # a node runs in a child
 # These stages depend on one workflow, and their errors may quote its prompt.
@@ -33,11 +33,7 @@ WORKFLOW_STAGES = (PREPARE, NODE)
 OUTAGE_STAGES = ("connection", "paused")
 UNSHARED = "unshared"  # One GPU has computed all steps of a prompt that all should share.
 COPY = "copy"  # The cluster cannot supply a job's files, or its GPU.
-PLAN = "plan"  # A model does not fit its GPU.
-# These may pass when a PC has more free memory.
-FULL_GPU_STAGES = (PLAN, "memory")
-RAM = "ram"  # The GPUs of one PC lack RAM. Nothing reports the end of that, so such failures expire.
-LOAD = "load"  # A node loads its part of a model.
+RAM = "ram"  # A guest's PC lacks RAM. Nothing reports the end of that, so such failures expire.
 
 _FRAME = re.compile(r'File "([^"\n]+)", line (\d+),? in (\S+)')
 _BELOW_PACKAGES = re.compile(r".*/(?:site-packages|dist-packages|custom_nodes)/(.+)")

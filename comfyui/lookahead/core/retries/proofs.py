@@ -15,12 +15,11 @@ from ..options import Permissions
 
 PLAN = Plan()  # The plan of every readiness job.
 
-Subject = tuple[Identity, Permissions, bool]  # A proof is about these, and about whether its job was direct.
+Subject = tuple[Identity, Permissions]
 
 
 class Proofs:
     def __init__(self) -> None:
-        self.gpus_to_release: set[str] = set()  # They may still hold the demo model.
         self.needs_readiness_job = False  # See events.Tick.
         self._proven: set[object] = set()
 

@@ -19,14 +19,7 @@ from ..workers.job import Purpose
 from .backoffs import Attempt, Scope
 
 REASON = Reason.INTERNAL_ERROR()
-DECIDED = (
-    events.TurnReached,
-    events.GPUChosen,
-    events.GPUsAwaited,
-    events.AnswerMissing,
-    events.RowsMissing,
-    events.ForwardDiffered,
-)
+DECIDED = (events.TurnReached, events.GPUChosen, events.GPUsAwaited, events.AnswerMissing, events.RowsMissing)
 
 
 def recover(state: State, event: events.Event) -> None:
@@ -67,7 +60,7 @@ def _follow_turn(state: State, event: events.Event) -> None:
 
 
 def _stop_waiting(running: Running) -> None:
-    """A prompt that ComfyUI cannot compute stays with its GPU, whose agent needs no job."""
+    """A prompt that ComfyUI cannot compute gets a split model on its GPU, which needs no job."""
     running.chosen_obstacle = REASON
     if running.route.gpu and not running.route.is_required:
         running.route = Route(HERE, REASON, warning=Reason.COMFYUI_COMPUTES(cause=REASON))

@@ -16,7 +16,6 @@ from collections.abc import Mapping
 
 from ....prompts.plan import Plan
 from ...reasons import Reason
-from ..actions import FailForwards
 from ..events import ChildStatus
 from ..placement.routes import Cause
 from ..queued import EVERY_GPU, Running
@@ -37,11 +36,9 @@ LIMITS = {  # The seconds within which a child must send a message.
     Awaited.READINESS: 300.0,
     Awaited.IMPORT: 120.0,
     Awaited.ACCEPTANCE: 30.0,
-    Awaited.PROGRESS: 300.0,  # A wait for the cluster counts as progress.
-    Awaited.CANCELLATION: 10.0,
+    Awaited.PROGRESS: 1800.0,  # A worker reports nothing during a step of a video. A wait for the cluster counts too.
+    Awaited.CANCELLATION: 120.0,  # A worker cannot cancel a job while it loads a model.
 }
-# A direct child reports nothing during a step of a video, and cannot cancel a job while it loads a model.
-DIRECT_LIMITS = {**LIMITS, Awaited.PROGRESS: 1800.0, Awaited.CANCELLATION: 120.0}
 # A child that has used this share of a CPU during its limit is slowed by other programs, and gets that time again.
 # A waiting child uses less, and one in an endless loop more.
 MIN_STARVED_SHARE = 0.02
@@ -113,23 +110,17 @@ def _choose_grace(running: Running) -> Grace:
     return Grace.FASTER if running.route.cause is Cause.SPEED and not running.item.run_on else Grace.FIXED
 
 
-def leave_stalled_agent(state: State) -> None:
-    """Ends the requests of a sampler that one agent computes without a job, so that ComfyUI's model takes over."""
-    if gpu := find_stalled_agent(state):
-        state.outbox.add(FailForwards(gpu, describe(gpu)))
-
-
 def find_stalled_agent(state: State) -> str:
-    """Returns the GPU that leave_stalled_agent gives up, or ""."""
+    """Returns the GPU whose split model has stalled, or "". Only the coordinator can end such a run."""
     running = state.running
-    if running is None or not running.gpu or running.taken_job is not None or running.pace.is_between_samplers:
+    if running is None or not running.gpu or running.pace.is_between_samplers:
         return ""
     limit = find_limit(state, running.item.plan, running.gpu, running.pace, _choose_grace(running))
     return running.gpu if can_fall_back(running) and state.now - running.pace.last_report > limit else ""
 
 
 def list_stalled_gpus(state: State) -> list[str]:
-    """Returns the GPUs for which no prompt would wait any longer. The coordinator watches an agent's work itself."""
+    """Returns the GPUs for which no prompt would wait any longer."""
     held = (child.job for child in state.pool.children.values() if child.job and not child.status.awaits_cluster)
     awaited = (job for job in held if job.purpose.is_for_prompt or job.purpose is Purpose.ROWS and job.is_done)
     with_job = [job.gpu for job in awaited if has_stalled(state, job, Grace.FIXED)]
@@ -137,17 +128,13 @@ def list_stalled_gpus(state: State) -> list[str]:
 
 
 def _list_stalled_starts(state: State) -> list[str]:
-    """A start has no forecast, so only a lack of CPU time counts. A new relaying child is for the chosen GPU.
+    """A start has no forecast, so only a lack of CPU time counts.
 
     No prompt waits for a child on standby, because the agent computes on its GPU.
     """
     pool = state.pool
-    chosen = state.running.chosen_gpu if state.running else ""
-    relayed = chosen if chosen in pool.guest_gpus and pool.find_own(chosen) is None else ""
-    starting = (child for child in pool.children.values() if not child.is_ready)
-    needed = (child for child in starting if not child.is_direct or pool.workers[child.gpu].is_direct)
-    starts = ((child.gpu or relayed, child.silence) for child in needed)
-    return [gpu for gpu, silence in starts if gpu and silence and _has_start_stalled(silence)]
+    starting = (child for child in pool.children.values() if not child.is_ready and child.gpu in pool.direct_gpus)
+    return [child.gpu for child in starting if child.silence and _has_start_stalled(child.silence)]
 
 
 def _list_stalled_guest_starts(state: State) -> list[str]:
@@ -204,7 +191,7 @@ def measure_silence(now: float, child: Child, status: ChildStatus) -> None:
     if is_active:
         silence.inactive_seconds = 0.0
         silence.inactive_cpu_seconds = 0.0
-    if _is_over_limit(child, silence) and silence.extensions < MAX_EXTENSIONS:
+    if _is_over_limit(silence) and silence.extensions < MAX_EXTENSIONS:
         if MIN_STARVED_SHARE <= silence.cpu_seconds / silence.seconds <= MAX_STARVED_SHARE:
             child.silence = Silence(silence.awaited, now, extensions=silence.extensions + 1)
 
@@ -215,17 +202,16 @@ def is_hanging(state: State, child: Child) -> bool:
         return False
     if child.job is not None and silence.inactive_seconds >= INACTIVE_SECONDS and has_stalled(state, child.job):
         return True
-    return _is_over_limit(child, silence) and not (child.job and _may_be_in_long_step(state, child.job))
+    return _is_over_limit(silence) and not (child.job and _may_be_in_long_step(state, child.job))
 
 
-def _is_over_limit(child: Child, silence: Silence) -> bool:
-    limits = DIRECT_LIMITS if child.job is not None and child.job.is_direct else LIMITS
-    return silence.seconds > limits[silence.awaited]
+def _is_over_limit(silence: Silence) -> bool:
+    return silence.seconds > LIMITS[silence.awaited]
 
 
 def _may_be_in_long_step(state: State, job: Job) -> bool:
-    """A direct child notices a cancellation only after its present step, load or compilation."""
-    if not job.is_direct or not job.is_done or state.now - job.pace.last_report > DIRECT_LIMITS[Awaited.PROGRESS]:
+    """A worker notices a cancellation only after its present step, load or compilation."""
+    if not job.is_done or state.now - job.pace.last_report > LIMITS[Awaited.PROGRESS]:
         return False
     has_compilers = not job.is_guest or (gpu := state.household.find(job.gpu)) is not None and gpu.allows_all_nodes
     may_compile = has_compilers and not state.forecast.is_phase_timed(job.plan, job.gpu, job.pace)

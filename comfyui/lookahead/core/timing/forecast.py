@@ -21,7 +21,7 @@ from ....prompts.plan import Mode, Plan
 from .pace import Change, Pace, SamplerTime
 from .times import Key, Series, StoredTimes, Times
 
-HERE = ""  # It stands for ComfyUI itself, with its own model or the first replica, in place of a GPU's name.
+HERE = ""  # It stands for ComfyUI itself, with its own model or with distorch's loaders, in place of a GPU's name.
 MAX_KINDS = 64
 SPEED_SAMPLES = 2  # So a GPU counts as slower after two slow prompts in a row, and as faster at once.
 PHASE_SAMPLES = 3
@@ -36,7 +36,7 @@ HEAD = "head"
 PAUSE = "pause"  # Between two samplers.
 TAIL = "tail"
 TOTAL = "total"  # Of a prompt with loaded models, from its turn to its end.
-REPLAY = "replay"  # ComfyUI's time for a prompt with a finished job.
+ADOPTION = "adoption"  # ComfyUI's time for a prompt with a finished job.
 # These are kept for a model, and the first two also for ANY_WORK.
 SLOWDOWN = "slowdown"  # A GPU's step divided by ComfyUI's.
 CORRECTION = "correction"  # A measured prompt divided by the coordinator's estimate.
@@ -104,7 +104,6 @@ class Forecast:
     def __init__(self) -> None:
         self.times = Times()
         self._kinds: LRU[str, _Kind] = LRU(MAX_KINDS)
-        self._cluster_seconds: Mapping[frozenset[str], Mapping[str, float]] = {}
         self._estimated_seconds: LRU[str, Mapping[str, float]] = LRU(MAX_KINDS)  # By Plan.shape and place.
         self._latest_local_seconds = 0.0  # Of all steps of ComfyUI's latest prompt.
 
@@ -115,25 +114,16 @@ class Forecast:
         if self.times.set_device(HERE, own_device):
             self.times.forget(lambda key: key.quantity == SLOWDOWN)
 
-    def set_cluster_seconds(self, forward_seconds: Mapping[frozenset[str], Mapping[str, float]]) -> None:
-        """Sets the cluster's forecast of a forward for HERE and for each replica, by Plan.models."""
-        self._cluster_seconds = forward_seconds
-
     def set_estimated_seconds(self, shape: str, seconds: Mapping[str, float]) -> None:
         """Sets the coordinator's estimate of a prompt at each place that it fits."""
         self._estimated_seconds[shape] = seconds
-
-    def forget_replica(self, models: frozenset[str], gpu: str) -> None:
-        """Forgets the speed of a lost replica, because it may return on other terms."""
-        works = (Mode.EXPLICIT.name, Mode.SHARED.name, name_models(models))
-        self.times.forget(lambda key: key.gpu == gpu and key.work.startswith(works))
 
     def review_speed(self, now: float, plan: Plan, gpu: str, pace: Pace) -> None:
         """Counts a GPU as unmeasured if its job is far behind its forecast, and has made too few steps to be timed.
 
         Such a job ends without a measurement, so each later prompt would wait for the outdated speed again.
         """
-        if plan.mode is not Mode.OTHER_PCS or pace.change is not Change.NONE or pace.is_timed:
+        if pace.change is not Change.NONE or pace.is_timed:
             return
         seconds = self.seconds(plan, gpu)
         delay = now - pace.start + self.remaining(now, plan, gpu, pace) - seconds
@@ -167,13 +157,13 @@ class Forecast:
         self._add(plan, Key(gpu, plan.kind, TAIL), now - pace.last_step, pace)
         self._add(plan, Key(gpu, plan.kind, PAUSE), pace.longest_pause, pace)
 
-    def record_replay(self, now: float, plan: Plan, seconds: float) -> None:
-        """Learns how long ComfyUI needed to replay a prompt, without its waits for answers.
+    def record_adoption(self, now: float, plan: Plan, seconds: float) -> None:
+        """Learns how long ComfyUI needed for a prompt with a job, without its waits for results.
 
-        It is not stored, because a workflow with slow replays gets no further ones that could correct it.
+        It is not stored, because a workflow that is slow to adopt gets no further job that could correct it.
         """
         measured = Series((max(0.0, seconds),), now, object(), is_lasting=False)
-        self.times.add(Key(HERE, plan.kind, REPLAY), measured, PHASE_SAMPLES)
+        self.times.add(Key(HERE, plan.kind, ADOPTION), measured, PHASE_SAMPLES)
 
     def _record_few_steps(self, plan: Plan, gpu: str, pace: Pace) -> None:
         """Times a prompt from its start if it has too few steps to time the gaps between them."""
@@ -189,11 +179,11 @@ class Forecast:
             self._add(plan, Key(HERE, models, FORWARD), seconds / max(1, plan.forwards_per_step), pace, 1)
             self._latest_local_seconds = seconds * plan.steps
         elif local_seconds := self.step_seconds(plan):
-            for work in (models, ANY_WORK) if plan.mode is Mode.OTHER_PCS else (models,):
+            for work in (models, ANY_WORK):
                 self._add(plan, Key(gpu, work, SLOWDOWN), seconds / local_seconds, pace, SPEED_SAMPLES)
 
     def _add(self, plan: Plan, key: Key, value: float, pace: Pace, max_values: int = PHASE_SAMPLES) -> None:
-        """The times of replicas do not last, because the coordinator may place them differently next time."""
+        """The times of all GPUs together and of distorch's loaders do not last, because their plans may change."""
         self.times.add(key, Series((max(0.0, value),), pace.last_step, pace, plan.mode is Mode.OTHER_PCS), max_values)
 
     def _use_kind(self, plan: Plan) -> _Kind:
@@ -203,9 +193,9 @@ class Forecast:
 
     # The following methods say what is known.
 
-    def replay_seconds(self, plan: Plan) -> float:
-        """The first replay also builds the cluster's models, so it does not count alone."""
-        return self._find(HERE, plan.kind, REPLAY, min_values=2) or 0.0
+    def adoption_seconds(self, plan: Plan) -> float:
+        """The first such prompt also runs ComfyUI's loaders, so it does not count alone."""
+        return self._find(HERE, plan.kind, ADOPTION, min_values=2) or 0.0
 
     def step_seconds(self, plan: Plan) -> float | None:
         """Returns the measured time of a step in ComfyUI."""
@@ -217,7 +207,7 @@ class Forecast:
         step = self.times.find(place, plan.kind, STEP)
         if step is None:
             return total.best if total else None
-        by_steps = self.seconds(plan, place) + (self.replay_seconds(plan) if place != HERE else 0.0)
+        by_steps = self.seconds(plan, place) + (self.adoption_seconds(plan) if place != HERE else 0.0)
         # A total is more exact. But a prompt that loads its models has none, so the better one may be outdated.
         is_total_current = total is not None and total.time >= step.time and by_steps <= OUTDATED_RATIO * total.best
         return total.best if total and is_total_current else by_steps
@@ -321,7 +311,7 @@ class Forecast:
         gpu = self._find_kind(plan).first_gpu
         if gpu and (other_seconds := self._find(gpu, plan.kind, STEP)):
             return other_seconds / self.slowdown(plan, gpu)
-        forward_seconds = self._find(HERE, name_models(plan.models), FORWARD) or self._cluster_forward(plan, HERE)
+        forward_seconds = self._find(HERE, name_models(plan.models), FORWARD) or 0.0
         is_calibrated = plan.mode is Mode.OTHER_PCS and self._find(HERE, ANY_WORK, CORRECTION) is not None
         estimated = self.correct_estimate(plan, HERE) if is_calibrated else 0.0
         prompt_seconds = estimated or self._latest_local_seconds
@@ -333,13 +323,9 @@ class Forecast:
             return 1.0
         if measured := self.find_slowdown(plan, gpu):
             return measured
-        if plan.mode is Mode.OTHER_PCS:
-            there = self.correct_estimate(plan, gpu)
-            here = there and self.correct_estimate(plan, HERE)
-            return there / here if here else self._find(gpu, ANY_WORK, SLOWDOWN) or 1.0
-        local_seconds = self._cluster_forward(plan, HERE)
-        own_seconds = self._cluster_forward(plan, gpu)
-        return own_seconds / local_seconds if local_seconds and own_seconds else 1.0
+        there = self.correct_estimate(plan, gpu)
+        here = there and self.correct_estimate(plan, HERE)
+        return there / here if here else self._find(gpu, ANY_WORK, SLOWDOWN) or 1.0
 
     def shared_speedup(self, plan: Plan, parts: int, gpus: Iterable[str]) -> float:
         """Returns how much faster equal parts, such as forwards or tiles, are if other GPUs share them with ComfyUI."""
@@ -360,9 +346,6 @@ class Forecast:
         if estimated and self.step_seconds(plan):
             return self.seconds(plan, HERE) / estimated
         return with_models or with_any or 1.0
-
-    def _cluster_forward(self, plan: Plan, gpu: str) -> float:
-        return self._cluster_seconds.get(plan.models, {}).get(gpu, 0.0)
 
     def _find(self, gpu: str, work: str, quantity: str, min_values: int = 1) -> float | None:
         known = self.times.find(gpu, work, quantity)

@@ -64,7 +64,7 @@ def learn(state: State, running: Running, event: events.PromptEnded) -> None:
     item = running.item
     route = running.route
     plan = route_times.unshare(item.plan)
-    if not situations.is_routed(state, item):
+    if not situations.is_automatic(state, item):
         return
     if route.place != HERE and event.fallback_reason:
         state.backoffs.count(backoffs.identify_route(plan, route.place), event.fallback_reason)
@@ -97,8 +97,6 @@ def learn(state: State, running: Running, event: events.PromptEnded) -> None:
     state.backoffs.forget(backoffs.identify_route(plan, route.place))
     if running.taken_job is None:
         state.routing.loaded[route.place] = Loaded.of(plan)
-    if running.taken_job is None and route.gpu:
-        state.switch.note_computed(plan, route.gpu)
 
 
 def _judge_partner(state: State, running: Running, event: events.PromptEnded) -> None:
@@ -126,7 +124,7 @@ def _note_unshared(state: State, running: Running) -> None:
 def _plan_trials(state: State, running: Running) -> None:
     """Has an idle GPU repeat the prompt if it may be faster than its times say."""
     plan = running.item.plan
-    if running.is_single and running.route.cause is Cause.SPEED and situations.is_automatic(state, running.item):
+    if running.is_single and running.route.cause is Cause.SPEED:
         for gpu in route_times.list_promising(state, plan):
             scope = Scope(Attempt.TRIAL, gpu, plan.shape)
             if not state.backoffs.is_suspended(scope):

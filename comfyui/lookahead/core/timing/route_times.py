@@ -14,7 +14,7 @@ import statistics
 
 from ....prompts.plan import Mode, Plan
 from ..actions import ReadEstimates
-from ..placement import filters, schedule
+from ..placement import schedule
 from ..placement.routes import MIN_SAVED_SECONDS, MIN_SHARED_SPEEDUP, MIN_SPEEDUP, Engine, Timing
 from ..placement.routing import Reading
 from ..queued import Queued
@@ -99,7 +99,7 @@ def request_estimates(state: State, item: Queued, subject: Subject, is_at_turn: 
     is_requested = request is not None and state.now - request.time < REQUEST_SECONDS
     if not is_requested and (is_missing or is_at_turn and (has_failed or age > REFRESH_SECONDS)):
         routing.requests[subject] = Reading(Estimates(), state.now, state.household.others)
-        direct_gpus = frozenset(gpu for gpu in state.household.others if state.is_direct(unshare(item.plan), gpu))
+        direct_gpus = frozenset(gpu for gpu in state.household.others if state.has_worker(unshare(item.plan), gpu))
         state.outbox.add(ReadEstimates(subject, item, state.household, direct_gpus))
     may_succeed = has_failed and reading is not None and reading.answer_seconds < QUICK_SECONDS
     request = routing.requests.get(subject)
@@ -162,13 +162,13 @@ def has_run_out_of_memory(state: State, plan: Plan) -> bool:
 
 
 def has_disappointed_together(state: State, plan: Plan) -> bool:
-    """Returns whether all GPUs together were much slower than estimated, or for a video no faster than ComfyUI."""
+    """Returns whether the video group was much slower than estimated, or no faster than ComfyUI."""
     estimates = find_estimates(state, make_subject(state, plan))
     timing = _time_together(state, plan, estimates)
-    if not filters.allows_agents(state, plan, TOGETHER) or timing is None or not timing.is_measured:
+    if not plan.is_video or timing is None or not timing.is_measured:
         return False
     expected = (_estimate_seconds(estimates, TOGETHER) or math.inf) * state.forecast.find_correction(plan, HERE)
-    here = _time_here(state, plan, estimates) if plan.is_video else None
+    here = _time_here(state, plan, estimates)
     return timing.seconds > min(schedule.SLOW * expected, here.seconds if here else math.inf)
 
 
@@ -206,14 +206,8 @@ def _scale_to_measurements(state: State, plan: Plan, estimates: Estimates) -> fl
 
 
 def _time_together(state: State, plan: Plan, estimates: Estimates) -> Timing | None:
-    """The mean counts, because a slow prompt is no disturbance: a new text's encoder may evict the shared model.
-
-    A slow first image does not count yet, because a replica may still have been loading.
-    """
+    """The mean counts, because a slow prompt is no disturbance: a new text's encoder may evict the shared model."""
     if (total := state.forecast.times.find(TOGETHER, plan.kind, TOTAL)) is not None:
-        expected = (_estimate_seconds(estimates, TOGETHER) or math.inf) * state.forecast.find_correction(plan, HERE)
-        if not plan.is_video and len(total.values) < TOTAL_SAMPLES and total.best > MIN_SPEEDUP * expected:
-            return Timing(expected)
         return Timing(statistics.mean(total.values), is_measured=True)
     if (estimated := _estimate_seconds(estimates, TOGETHER)) is None:
         return None
@@ -260,10 +254,8 @@ def time_shared_steps(state: State, plan: Plan, gpu: str, here: Timing) -> Timin
 
 def _count_child_starts(state: State, plan: Plan, place: str, engine: Engine) -> int:
     gpu = state.household.find(place)
-    if gpu is None:
+    if gpu is None or engine is not Engine.COMFYUI:
         return 0
-    if engine is not Engine.COMFYUI:
-        return int(not state.pool.has_ready_process and bool(state.switch.find_untried_node(plan)))
     if gpu.accepts_guests:  # A guest starts after the child that computes its data on this PC.
         lacks_guest = not state.pool.find_worker(place).has_child
         return int(lacks_guest) + int(bool(plan.guest_inputs) and not state.pool.has_process_for(place))
@@ -275,10 +267,9 @@ def find_change(state: State, plan: Plan, place: str, engine: Engine) -> Change:
     wanted = Loaded.of(plan)
     if place == HERE:
         return state.own_models.compare(wanted)
-    is_direct = engine is Engine.COMFYUI
-    of_jobs = state.pool.find_loaded(place, state.epoch) if is_direct == (place in state.pool.direct_gpus) else Loaded()
-    of_comfyui = Loaded() if is_direct else state.routing.loaded.get(place, Loaded())
-    return min(of_jobs.compare(wanted), of_comfyui.compare(wanted))
+    if engine is not Engine.COMFYUI:
+        return state.routing.loaded.get(place, Loaded()).compare(wanted)
+    return (state.pool.find_loaded(place, state.epoch) if place in state.pool.direct_gpus else Loaded()).compare(wanted)
 
 
 def list_promising(state: State, plan: Plan) -> list[str]:
@@ -289,7 +280,6 @@ def list_promising(state: State, plan: Plan) -> list[str]:
     estimates = find_estimates(state, make_subject(state, plan))
     local_seconds = state.forecast.measure_total(plan, HERE) or 0.0
     limit = min(local_seconds / MIN_SPEEDUP, local_seconds - MIN_SAVED_SECONDS)
-    others = state.household.others
-    takers = (gpu for gpu in others if state.is_direct(plan, gpu) or filters.allows_agents(state, plan, gpu))
+    takers = (gpu for gpu in state.household.others if state.has_worker(plan, gpu))
     uncertain = (gpu for gpu in takers if not state.forecast.is_certain(state.now, plan, gpu))
     return [gpu for gpu in uncertain if (_estimate_seconds(estimates, gpu) or local_seconds) < limit]

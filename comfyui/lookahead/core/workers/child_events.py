@@ -10,7 +10,6 @@ import textwrap
 
 from ...reasons import Reason
 from .. import events
-from ..actions import DiscardJob
 from ..queued import Running
 from ..retries import backoffs, failures, stalls
 from ..state import State
@@ -95,7 +94,7 @@ def _send_if_ready(state: State, child: Child) -> None:
         return
     job.phase = Phase.STARTING
     job.pace.last_report = state.now
-    state.pool.send(state.now, child, job, state.caps.find(job.plan.kind, job.plan.own_model_bytes))
+    state.pool.send(state.now, child, job)
 
 
 def refuse_job(state: State, event: events.JobNotPrepared) -> None:
@@ -104,13 +103,13 @@ def refuse_job(state: State, event: events.JobNotPrepared) -> None:
         return
     job = child.job
     job.failure = event.failure
-    if event.needs_agent and job.purpose is not Purpose.PRELOAD:
+    if event.is_refused and job.purpose is not Purpose.PRELOAD:
         jobs.fail_direct(state, job, event.error, failures.CHILD_MEMORY)
     elif job.purpose.is_for_prompt:
         jobs.count_failure(state, job)
         jobs.fail(state, job, Reason.JOB_NOT_PREPARED(gpu=job.gpu, error=event.error))
     else:
-        idle_jobs.postpone(state, job, event)
+        idle_jobs.postpone(state, job, event.error)
     state.outbox.tick_soon()
 
 
@@ -154,25 +153,13 @@ def note_step(state: State, event: events.JobStepped) -> None:
         state.outbox.tick_soon()
 
 
-def note_memory(state: State, event: events.JobMemoryRaised) -> None:
-    if job := _note_progress(state, event.job):
-        state.caps.record(job.plan.kind, event.gpu_bytes)
-        state.outbox.tick_soon()
-
-
 def note_answer(state: State, event: events.AnswerReceived) -> None:
     job = _note_progress(state, event.job)
     if job is None:
         return
     job.answer_bytes = event.answer_bytes
-    job.cluster_fault = event.fault
     if event.storage_error and job.purpose.is_for_prompt:
         jobs.fail(state, job, Reason.JOB_NOT_STORED(gpu=job.gpu, error=event.storage_error))
-
-
-def require_replay(state: State, event: events.ReplayNeeded) -> None:
-    if job := _note_progress(state, event.job):
-        jobs.require_replay(state, job.plan, event.reason)
 
 
 def note_discarded_result(state: State, event: events.ResultDiscarded) -> None:
@@ -181,7 +168,7 @@ def note_discarded_result(state: State, event: events.ResultDiscarded) -> None:
 
 
 def note_check_result(state: State, event: events.CheckAnswered) -> None:
-    """Lets a check end by itself. Cancelling it now would abort the request that ends its run on the cluster."""
+    """Lets a check that has its result end by itself, instead of being cancelled."""
     job = _note_progress(state, event.job)
     if job is not None and job in state.tests:
         job.phase = Phase.SAMPLING
@@ -240,7 +227,7 @@ def _conclude(state: State, job: Job) -> None:
     if job.purpose is Purpose.PRELOAD and not has_crashed:
         preloads.conclude(state, job)
         return
-    if job.is_direct and job.phase is Phase.FINISHED and not state.explain_direct_backoff(job.plan, job.gpu):
+    if job.phase is Phase.FINISHED and not state.explain_direct_backoff(job.plan, job.gpu):
         state.backoffs.forget(backoffs.identify_direct(None, job.gpu))
         if job.purpose.is_for_prompt:
             state.backoffs.forget(backoffs.identify_direct(job.plan, job.gpu))
@@ -248,13 +235,11 @@ def _conclude(state: State, job: Job) -> None:
         running.has_repeated_job = True
         running.has_had_chosen_job = False
         jobs.withdraw(state, job, "it was interrupted, and starts again")
-    elif job.failure is not None and jobs.could_agent_succeed(job):
+    elif job.failure is not None and jobs.is_workers_fault(job):
         jobs.fail_direct(state, job, job.error, job.failure.stage)
     elif job.purpose.is_for_prompt:
         if job.has_sampled:
             idle_jobs.accept_as_proof(state, job)
         jobs.finish(state, job)
-    elif job.purpose is Purpose.LOADERS:
-        state.outbox.add(DiscardJob(job, "it has ended"))
     else:
         idle_jobs.conclude(state, job)

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Runs the jobs that test a GPU while ComfyUI is idle: the readiness job and the automatic check.
+"""Runs the jobs that test a GPU's worker while ComfyUI is idle: the readiness job and the automatic check.
 
 A prompt cancels them at once. They are in State.tests instead of State.jobs, so no prompt waits for them. So are
 the jobs of preloads.py.
@@ -9,13 +9,12 @@ the jobs of preloads.py.
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Sequence
 
-from ....prompts.plan import Cut, Mode
+from ....prompts.plan import Cut
 from ...reasons import Reason
 from .. import events
-from ..actions import FailCheck, ReleaseDemoModel
+from ..actions import FailCheck
 from ..gpus import GPU
 from ..queued import Queued
 from ..retries import backoffs, failures, proofs
@@ -24,27 +23,21 @@ from ..state import State
 from . import jobs
 from .job import Job, Phase, Purpose
 
-READINESS_SECONDS = 300.0  # For a PC to start PyTorch, load the demo model and make two steps.
+READINESS_SECONDS = 300.0  # For a worker to start ComfyUI and run its test.
 CHECK_SECONDS = 3600.0  # For a PC to copy and load a workflow's files, and make one forward.
-TOO_FULL = failures.Failure(failures.PLAN, Reason.DEMO_MODEL_TOO_LARGE(), "")
 
 
 def list_gpus(state: State) -> tuple[GPU, ...]:
-    """Returns the GPUs that could take a job now."""
+    """Returns the usable GPUs, unless the settings allow no jobs."""
     return state.household.usable if state.settings.uses_other_gpus and state.settings.samples_ahead else ()
 
 
 def identify(state: State, gpu: GPU) -> proofs.Subject:
-    return gpu.identity, state.settings.permissions, gpu.name in state.pool.direct_gpus
+    return gpu.identity, state.settings.permissions
 
 
 def identify_attempt(state: State, gpu: GPU) -> Scope:
     return Scope(Attempt.READINESS, gpu.name, identify(state, gpu))
-
-
-def is_too_full(state: State, gpu: GPU) -> bool:
-    """Returns whether the demo model of a GPU's latest readiness job would have evicted another model."""
-    return state.backoffs.find_cause(identify_attempt(state, gpu)) == TOO_FULL
 
 
 def is_tested_now(state: State, gpu: str) -> bool:
@@ -52,13 +45,14 @@ def is_tested_now(state: State, gpu: str) -> bool:
 
 
 def list_unproven(state: State) -> list[GPU]:
-    """Returns the GPUs whose readiness job is still to come, or is running.
+    """Returns the GPUs whose readiness job is still to come, or is running. That job must not evict a split model."""
+    owned = (gpu for gpu in list_gpus(state) if state.pool.find_worker(gpu.name).owns_gpu)
+    unproven = (gpu for gpu in owned if not state.proofs.is_proven(identify(state, gpu)))
+    return [gpu for gpu in unproven if _may_test(state, gpu.name)]
 
-    That job draws ComfyUI's noise, so a guest with another kind of device gets none.
-    """
-    testable = (gpu for gpu in list_gpus(state) if not (gpu.device_obstacle and gpu.name in state.pool.guest_gpus))
-    unproven = (gpu for gpu in testable if not state.proofs.is_proven(identify(state, gpu)))
-    return [gpu for gpu in unproven if state.may_try(proofs.PLAN, gpu.name)]
+
+def _may_test(state: State, gpu: str) -> bool:
+    return state.has_worker(None, gpu) and not state.backoffs.is_suspended(backoffs.identify_work(proofs.PLAN, gpu))
 
 
 def list_due_proofs(state: State) -> list[GPU]:
@@ -83,12 +77,7 @@ def _is_all_idle(state: State) -> bool:
 
 
 def start_due(state: State, checks: Sequence[events.Check]) -> None:
-    """Starts tests in the idle children, and unloads the demo model after the readiness jobs."""
-    if state.is_comfyui_idle:
-        for name in sorted(state.proofs.gpus_to_release):
-            if not is_tested_now(state, name):
-                state.proofs.gpus_to_release.remove(name)
-                state.outbox.add(ReleaseDemoModel(name))
+    """Starts tests in the idle children."""
     for gpu in list_due_proofs(state):
         item = Queued("", 0, {}, proofs.PLAN, {})
         _start(state, item, gpu.name, Purpose.READINESS, identify(state, gpu), "it has not passed a test job yet")
@@ -105,16 +94,14 @@ def _start(state: State, item: Queued, gpu: str, purpose: Purpose, subject: obje
         jobs.prepare(state, job, child, {})
 
 
-def postpone(state: State, job: Job, event: events.JobNotPrepared) -> None:
-    if job.purpose is Purpose.CHECK and event.error:
-        state.outbox.add(FailCheck(job.subject, Reason.CHECK_NOT_PREPARED(error=event.error)))
+def postpone(state: State, job: Job, error: str) -> None:
+    if job.purpose is Purpose.CHECK and error:
+        state.outbox.add(FailCheck(job.subject, Reason.CHECK_NOT_PREPARED(error=error)))
     elif job.purpose is Purpose.VERSION:
         state.versions.reference = None
-    elif job.purpose is Purpose.READINESS and event.is_gpu_full:
-        state.backoffs.count(Scope(Attempt.READINESS, job.gpu, job.subject), TOO_FULL)
     elif job.purpose is Purpose.READINESS:
-        state.backoffs.count(Scope(Attempt.READINESS, job.gpu, job.subject), event.error)
-    _remove(state, job, "it could not be prepared")
+        state.backoffs.count(Scope(Attempt.READINESS, job.gpu, job.subject), error)
+    jobs.drop(state, job, "it could not be prepared")
 
 
 def conclude(state: State, job: Job) -> None:
@@ -131,19 +118,16 @@ def conclude(state: State, job: Job) -> None:
         state.outbox.log(f"{job.gpu} has passed its test job")
         _prove(state, job.gpu, job.subject)
     else:
-        if job.failure is not None and job.failure.stage == failures.NODE:  # The user cannot change that node.
-            summary = Reason.TEST_FAILS(gpu=job.gpu)
-            job.failure = dataclasses.replace(job.failure, stage=failures.TEST, summary=summary)
         jobs.count_failure(state, job)
         state.backoffs.count(Scope(Attempt.READINESS, job.gpu, job.subject), job.error)
         state.outbox.warn(f"the test job on {job.gpu} has failed: {job.error}")
-    _remove(state, job, "it has ended")
+    jobs.drop(state, job, "it has ended")
 
 
 def accept_as_proof(state: State, job: Job) -> None:
     """Lets a job that has computed for a prompt take the place of its GPU's readiness job."""
     gpu = state.household.find(job.gpu)
-    if job.plan.mode is Mode.OTHER_PCS and gpu is not None and not (job.is_direct and state.proofs.needs_readiness_job):
+    if gpu is not None and not state.proofs.needs_readiness_job:
         _prove(state, gpu.name, identify(state, gpu))
 
 
@@ -157,7 +141,7 @@ def cancel_unwanted(state: State) -> None:
     """Cancels the tests that are in the way of a prompt, have lost their GPU, or take too long."""
     for job in list(state.tests):
         if reason := OBSTACLE_FINDERS[job.purpose](state, job):
-            _remove(state, job, reason)
+            jobs.drop(state, job, reason)
 
 
 def _find_preload_obstacle(state: State, job: Job) -> str:
@@ -200,13 +184,3 @@ OBSTACLE_FINDERS = {
     Purpose.CHECK: _find_check_obstacle,
     Purpose.PRELOAD: _find_preload_obstacle,
 }
-
-
-def _remove(state: State, job: Job, reason: str) -> None:
-    if job.purpose is Purpose.READINESS and job.phase is not Phase.PREPARING and not job.is_direct:
-        state.proofs.gpus_to_release.add(job.gpu)
-    jobs.drop(state, job, reason)
-
-
-def release_later(state: State, event: events.DemoModelNotReleased) -> None:
-    state.proofs.gpus_to_release.add(event.gpu)

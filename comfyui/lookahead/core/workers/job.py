@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""A job: the work that one child does on one GPU."""
+"""A job: the work that one GPU's worker does."""
 
 from __future__ import annotations
 
@@ -27,8 +27,7 @@ class Purpose(enum.Enum):
     ROUTED = enum.auto()  # The running prompt's route leads to its GPU.
     ROWS = enum.auto()  # It computes some rows of each step of one of the running prompt's samplers.
     PRELOAD = enum.auto()  # It loads the models of the open workflow before Run.
-    LOADERS = enum.auto()  # A new child runs only the loaders of a workflow, without a GPU.
-    READINESS = enum.auto()  # It proves with the demo model that a child and its GPU work.
+    READINESS = enum.auto()  # It proves that a worker and its GPU work.
     CHECK = enum.auto()  # It repeats one of ComfyUI's forwards.
     VERSION = enum.auto()  # A guest with another version of ComfyUI repeats a prompt.
 
@@ -39,9 +38,9 @@ class Purpose(enum.Enum):
 
     @property
     def is_for_prompt(self) -> bool:
-        """Whether a prompt can use its answers. No forecast learns from the other jobs."""
+        """Whether a prompt can use its results. No forecast learns from the other jobs."""
         tests = (Purpose.READINESS, Purpose.CHECK, Purpose.VERSION)
-        return self not in (Purpose.ROWS, Purpose.PRELOAD, Purpose.LOADERS, *tests)
+        return self not in (Purpose.ROWS, Purpose.PRELOAD, *tests)
 
     @property
     def has_results(self) -> bool:
@@ -61,12 +60,6 @@ class Phase(enum.Enum):
     CANCELLED = enum.auto()
 
 
-class ClusterFault(enum.Enum):
-    NONE = enum.auto()
-    REFUSAL = enum.auto()  # A PC has answered with an error.
-    OUTAGE = enum.auto()  # A PC or the coordinator is lost or paused, which says nothing about the model.
-
-
 @dataclasses.dataclass(eq=False)
 class Job:
     id: int
@@ -77,21 +70,16 @@ class Job:
     reason: str  # A clause on why this GPU got it.
     pace: Pace
     phase: Phase = Phase.PREPARING
-    excludes: tuple[str, ...] = ()  # The nodes and devices that its replaced loaders may not use.
-    is_direct: bool = False  # Its child computes on that GPU with ComfyUI's own models, instead of the agent.
-    is_guest: bool = False  # It is direct, and runs in a guest child on another PC. Its own child prepares its data.
+    is_guest: bool = False  # It runs in a guest on another PC. Its own child prepares its data.
     is_prepared: bool = False  # The driver has its request. It stays in PREPARING until its child has a process.
-    has_output_plan: bool = False  # It is direct, and follows Plan.output_plan.
+    has_output_plan: bool = False  # It follows Plan.output_plan.
     is_only_user: bool = False  # It has that plan, and ComfyUI neither has its models nor plans to compute with them.
     is_delivering: bool = False  # Its child and its GPU are free, and only its results have yet to arrive.
     has_equal_gpu: bool = False  # See GPU.rounds_like_own.
     device: str = ""  # The name of its GPU on that GPU's PC.
     returned: Link | None = None  # The output that its child sends to ComfyUI, for Check with my workflow.
-    has_other_class: bool = False  # The GPU rounds differently from the first replica.
-    replay_reason: str = ""  # See Replays.find_reason.
     subject: object = None  # What a readiness job or a check is about. The core only compares it.
-    answer_bytes: int = 0  # Of the answers that ComfyUI has stored.
-    cluster_fault: ClusterFault = ClusterFault.NONE  # Of its latest forward.
+    answer_bytes: int = 0  # Of the results that ComfyUI has stored.
     error: str = ""
     failure: Failure | None = None  # The cause of an error that its child has reported.
     failed_node: str = ""

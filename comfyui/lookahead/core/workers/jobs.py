@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from ....prompts import graph
-from ....prompts.plan import Cut, Mode, Plan
+from ....prompts.plan import Cut, Plan
+from ....sentences import capitalise
 from ...reasons import Clause, Reason
 from ..actions import DiscardJob, PrepareJob, Topic
 from ..queued import Held, Queued
@@ -16,7 +17,7 @@ from ..retries import backoffs, failures, stalls
 from ..retries.backoffs import Attempt, Scope
 from ..state import State
 from ..timing.pace import Change, Loaded, Pace
-from .job import ClusterFault, Job, Phase, Purpose
+from .job import Job, Phase, Purpose
 from .pool import Child
 
 
@@ -24,29 +25,21 @@ def create(state: State, item: Queued, cut: Cut, gpu: str, purpose: Purpose, rea
     change = state.pool.find_loaded(gpu, state.epoch).compare(Loaded.of(item.plan))
     job = Job(next(state.job_ids), item, cut, gpu, purpose, reason, Pace(state.now, change, is_job=True))
     chosen = state.household.find(gpu)
-    if chosen is not None and (item.plan.mode is Mode.OTHER_PCS or purpose is Purpose.READINESS):
-        job.excludes = chosen.excludes
-    else:
-        job.excludes = state.household.shared_excludes
-    job.has_other_class = gpu in state.find_candidates(item.plan).other_classes
-    job.is_direct = gpu in state.pool.direct_gpus
     job.is_guest = gpu in state.pool.guest_gpus
     job.has_equal_gpu = chosen is not None and chosen.rounds_like_own
     job.device = chosen.device if chosen else ""
-    job.has_output_plan = job.is_direct and purpose.is_for_prompt and state.find_output_plan(item.plan, gpu) is not None
+    job.has_output_plan = purpose.is_for_prompt and state.find_output_plan(item.plan, gpu) is not None
     if job.has_output_plan and state.own_models.compare(Loaded.of(item.plan)) is Change.FILES:
         job.is_only_user = purpose.is_awaited or state.find_pin(item).pin is not None
-    if job.is_direct:
-        job.cut = cut if job.has_output_plan else cut.with_loaders(item.plan.users_loaders)
-    else:
-        job.replay_reason = state.replays.find_reason(item.plan)
+    if not job.has_output_plan:
+        job.cut = cut.with_loaders(item.plan.users_loaders)
     return job
 
 
 def prepare(state: State, job: Job, child: Child, held: Mapping[str, Held]) -> None:
     """Reserves a child for a job, and has the driver make its request."""
     sent = {node: held[job.plan.digests[node]].outputs for node in job.cut.sent}
-    state.pool.reserve(state.now, child, job)
+    state.pool.reserve(child, job)
     state.outbox.add(PrepareJob(job, sent, state.epoch))
 
 
@@ -69,7 +62,7 @@ def start(state: State, item: Queued, gpu: str, child: Child, purpose: Purpose, 
 
 
 def drop(state: State, job: Job, reason: str) -> None:
-    """Cancels a job if it runs, and discards its answers."""
+    """Cancels a job if it runs, and discards its results."""
     state.pool.cancel(state.now, job, reason)
     state.outbox.add(DiscardJob(job, reason))
     if state.jobs.get(job.plan.key) is job:
@@ -83,16 +76,8 @@ def drop_kind(state: State, kind: str, reason: str) -> None:
         drop(state, job, reason)
 
 
-def require_replay(state: State, plan: Plan, reason: str) -> None:
-    """Has ComfyUI replay a workflow's present and later jobs on agents with the cluster's loaders."""
-    state.replays.require(plan, reason)
-    for job in [job for job in state.jobs.values() if job.plan.structure == plan.structure]:
-        if not job.is_direct:
-            job.replay_reason = job.replay_reason or reason
-
-
 def withdraw(state: State, job: Job, reason: str) -> None:
-    """Ends a direct job so that a new child or the agent can take its prompt at once."""
+    """Ends a job so that a new child, another GPU or ComfyUI can take its prompt at once."""
     state.switch.forget_gpu(job.plan, job.gpu)
     if child := state.pool.find_own(job.gpu):
         child.loaded = Loaded()
@@ -116,20 +101,21 @@ def restart_child(state: State, job: Job, reason: str) -> None:
 
 
 def count_direct_failure(state: State, plan: Plan | None, gpu: str, reason: str, stage: str = "") -> None:
-    """Counts a failure of a GPU's direct child with one plan, or with all plans if that is None."""
+    """Counts a failure of a GPU's worker with one plan, or with all plans if that is None."""
     if state.explain_direct_backoff(plan, gpu):
         return
     if state.backoffs.count(backoffs.identify_direct(plan, gpu), failures.Failure(stage, reason, "")):
         subject = "this workflow" if plan else "all jobs"
         state.outbox.log(f"ComfyUI's own code no longer computes {subject} on {gpu}, because {reason}", Topic.SETBACK)
+        state.notes.latest = capitalise(Reason.NO_WORKER(gpu=gpu, cause=reason))
     else:
         state.notes.report(Reason.CHILD_RESTARTS(gpu=gpu, cause=reason))
 
 
 def fail_direct(state: State, job: Job, reason: str, stage: str = "") -> None:
-    """Ends a direct job that has failed. A finished sampling is still used.
+    """Ends a job whose worker has failed. A finished sampling is still used.
 
-    The failure's stage decides whether the next such job goes to a new child or to the agent.
+    The failure's stage decides whether the next such job goes to a new child, or waits for a backoff.
     """
     count_direct_failure(state, None if job.purpose is Purpose.READINESS else job.plan, job.gpu, reason, stage)
     if job.failure is not None:
@@ -141,7 +127,7 @@ def fail_direct(state: State, job: Job, reason: str, stage: str = "") -> None:
 
 
 def distrust_guest(state: State, job: Job, reason: str) -> None:
-    """Leaves a workflow to the agent, because a guest's nodes have other keys. That PC may be the cause."""
+    """Keeps a workflow from a guest whose nodes have other keys. That PC may be the cause."""
     for other in list(state.jobs.values()):
         if other.is_guest and other.gpu == job.gpu and other.plan.structure == job.plan.structure:
             fail_direct(state, other, f"of {reason}")
@@ -155,9 +141,9 @@ def _has_failed_in_pack(job: Job) -> bool:
     return job.has_output_plan and is_node_failure and is_local and kind is not None and not kind.is_builtin
 
 
-def could_agent_succeed(job: Job) -> bool:
-    """Returns whether a direct job has failed, other than in a node that uses no model and so fails in any child."""
-    if not job.is_direct or job.failure is None or _has_failed_in_pack(job):
+def is_workers_fault(job: Job) -> bool:
+    """Returns whether a job has failed, other than in a node that uses no model and so fails on any GPU."""
+    if job.failure is None or _has_failed_in_pack(job):
         return False
     if job.is_guest and not job.has_failed_here:  # Any node may fail only on that PC.
         return job.failure.stage not in failures.OUTAGE_STAGES
@@ -174,16 +160,16 @@ def give_up(state: State, job: Job, reason: str) -> None:
     drop(state, job, reason)
 
 
-def fail(state: State, job: Job, reason: Clause, keeps_answers: bool = False) -> None:
+def fail(state: State, job: Job, reason: Clause) -> None:
     """Leaves a job's prompt to ComfyUI, unless its GPU has left."""
     state.backoffs.count(Scope(Attempt.ANY_JOB, job.gpu), reason)
     state.notes.report(Reason.COMFYUI_COMPUTES_QUEUED(cause=reason))
     for item in state.items:
         if item.plan.key == job.plan.key:
-            item.is_refused = job.plan.mode is not Mode.OTHER_PCS or job.gpu in state.household.others
+            item.is_refused = job.gpu in state.household.others
             state.records.note_reason(item.id, reason)
-    if state.is_taken(job) or keeps_answers and job.answer_bytes:
-        state.pool.cancel(state.now, job, reason)  # The replay can use the answers that have arrived.
+    if state.is_taken(job):
+        state.pool.cancel(state.now, job, reason)  # The prompt can use the results that have arrived.
     else:
         drop(state, job, reason)
 
@@ -194,8 +180,6 @@ def finish(state: State, job: Job) -> None:
     has_loaded = job.purpose is Purpose.WARM_UP and job.pace.change is Change.FILES  # Also between its steps.
     if not job.error and not has_loaded:
         state.forecast.record_end(state.now, job.plan, job.gpu, job.pace)
-    if _retry_with_more_memory(state, job):
-        return
     has_new_input = _leave_failed_node_to_comfyui(state, job)
     if job.has_sampled:
         state.backoffs.clear(Attempt.ANY_JOB, gpu=job.gpu)
@@ -207,15 +191,9 @@ def finish(state: State, job: Job) -> None:
     elif has_new_input:
         state.switch.forget_idle_warm_up(job.plan, job.gpu)
         drop(state, job, "it starts again with an output of ComfyUI")
-    elif state.switch.keep_refused_encoders(job):
-        state.notes.report(Reason.COMFYUI_ENCODES(gpu=job.gpu, cause=job.error))
-        drop(state, job, "its text encoder stays in ComfyUI")
-        state.outdate_plans(includes_latest=True)
     else:
         count_failure(state, job)
-        has_outage = job.cluster_fault is ClusterFault.OUTAGE
-        reason = Reason.JOB_OUTAGE(gpu=job.gpu) if has_outage else Reason.JOB_FAILED(gpu=job.gpu, error=job.error)
-        fail(state, job, reason, keeps_answers=job.plan.mode is not Mode.OTHER_PCS)
+        fail(state, job, Reason.JOB_FAILED(gpu=job.gpu, error=job.error))
 
 
 def _leave_failed_node_to_comfyui(state: State, job: Job) -> bool:
@@ -241,34 +219,10 @@ def _leave_failed_node_to_comfyui(state: State, job: Job) -> bool:
 
 
 def count_failure(state: State, job: Job) -> None:
-    """Counts the failure that a job's child has reported. An outage is only kept for the report.
-
-    So is a refused forward of a job that is bound to a replica, because the coordinator adds and removes replicas.
-    """
+    """Counts the failure that a job's child has reported. An outage is only kept for the report."""
     if job.failure is None:
         return
-    is_outage = job.cluster_fault is ClusterFault.OUTAGE or job.failure.stage in failures.OUTAGE_STAGES
-    is_bound = bool(job.plan.loaders) and not job.plan.moves
-    has_lost_replica = is_bound and job.cluster_fault is ClusterFault.REFUSAL and job.failure.stage == failures.NODE
-    if is_outage or has_lost_replica:
+    if job.failure.stage in failures.OUTAGE_STAGES:
         state.failures.keep(state.now, job.gpu, job.failure)
     else:
         state.count_failure(backoffs.identify_work(job.plan, job.gpu), job.failure)
-
-
-def _retry_with_more_memory(state: State, job: Job) -> bool:
-    """Raises the cap of a job that has exceeded it. Returns whether its prompt can get a new job."""
-    if job.failure is None or job.failure.stage != failures.CHILD_MEMORY:
-        return False
-    scope = Scope(Attempt.LARGER_CAP, work=job.plan.kind)
-    if state.backoffs.is_suspended(scope):
-        state.caps.forget(job.plan.kind)
-        return False
-    state.backoffs.count(scope, job.failure)
-    state.caps.double(job.plan.kind)
-    if job.has_sampled or state.is_taken(job):
-        return False
-    state.failures.keep(state.now, job.gpu, job.failure)
-    state.switch.forget_idle_warm_up(job.plan, job.gpu)
-    drop(state, job, "it starts again with more memory")
-    return True

@@ -10,7 +10,6 @@ from .. import events, options
 from ..placement import schedule
 from ..retries import failures
 from ..state import State
-from ..timing.pace import Loaded
 from . import idle_jobs, jobs
 from .pool import Child
 from .worker import Stage, Trigger
@@ -36,7 +35,7 @@ def stop_idle(state: State, tick: events.Tick) -> None:
         last_use = child.idle_since if state.pool.is_serving(child) else max(child.idle_since, state.last_prompt_end)
         if state.now - last_use <= MIN_IDLE_SECONDS:
             continue
-        if child.is_direct and tick.is_ram_low:
+        if not child.is_for_guest and tick.is_ram_low:
             state.pool.stop(state.now, child, "it is idle, and this PC is short of RAM")
         elif state.is_user_away:
             if child.loaded.files and state.latest is not None:
@@ -48,16 +47,12 @@ def stop_idle(state: State, tick: events.Tick) -> None:
 
 def forget_agents_models(state: State) -> None:
     """Counts an agent as cold once the coordinator has probably unloaded its idle models."""
-    if not state.is_comfyui_idle or state.now - state.last_prompt_end <= AGENT_IDLE_SECONDS:
-        return
-    state.routing.loaded = {}
-    for child in state.pool.list_idle():
-        if child.gpu not in state.pool.direct_gpus and state.now - child.idle_since > AGENT_IDLE_SECONDS:
-            child.loaded = Loaded()
+    if state.is_comfyui_idle and state.now - state.last_prompt_end > AGENT_IDLE_SECONDS:
+        state.routing.loaded = {}
 
 
 def _could_serve(state: State, child: Child) -> bool:
-    is_listed = child.gpu in state.household.others if child.gpu else bool(state.household.others)
+    is_listed = child.gpu in state.household.others
     return is_listed and state.settings.uses_other_gpus and state.settings.route != options.THIS_GPU
 
 
@@ -103,14 +98,6 @@ def list_fastest_first(state: State) -> dict[str, float]:
     return dict(sorted(((gpu, state.forecast.slowdown(plan, gpu)) for gpu in gpus), key=lambda pair: pair[1]))
 
 
-def list_without_child(state: State) -> list[str]:
-    """Returns such GPUs that lack a child, the fastest first. The relaying children serve the fastest of theirs."""
-    gpus = list_fastest_first(state)
-    served = {child.gpu for child in state.pool.list_direct()} & state.pool.direct_gpus
-    served.update([gpu for gpu in gpus if gpu not in state.pool.local_direct_gpus][: len(state.pool.list_relaying())])
-    return [gpu for gpu in gpus if gpu not in served]
-
-
 def yield_standby(state: State, tick: events.Tick) -> bool:
     """Ends a child on standby if one with work lacks the RAM. Returns whether it has. A shared image needs no child."""
     is_shared = state.latest is not None and state.latest.plan.mode is Mode.SHARED
@@ -126,13 +113,11 @@ def yield_to_faster_gpu(state: State, tick: events.Tick) -> None:
     """Ends an idle child if a clearly faster GPU lacks the RAM for one. A direct child cannot change its GPU."""
     if not tick.ram_shortage or tick.is_ram_exhausted or not state.pool.may_start():
         return
-    lacking = list_without_child(state)
+    slowdowns = list_fastest_first(state)
+    lacking = [gpu for gpu in slowdowns if gpu in state.pool.local_direct_gpus and not state.pool.find_direct(gpu)]
     if not lacking or state.running is not None and state.running.chosen_gpu not in ("", lacking[0]):
         return
-    if tick.is_gpu_full and lacking[0] not in state.pool.local_direct_gpus:
-        return
-    slowdowns = list_fastest_first(state)
-    without_process = {child.gpu for child in state.pool.list_relaying() if not child.has_process}
+    without_process = {child.gpu for child in state.pool.list_for_guests() if not child.has_process}
     slowest = next((gpu for gpu in reversed(slowdowns) if gpu not in {*lacking, *without_process}), lacking[0])
     child = state.pool.choose_child(slowest)
     if child is not None and child.has_process and slowdowns[slowest] > schedule.SLOW * slowdowns[lacking[0]]:

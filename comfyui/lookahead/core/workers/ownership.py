@@ -1,16 +1,16 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Gives each other GPU to one owner at a time: a direct child, which is a guest on another PC, or the agent.
+"""Gives each other GPU to one owner at a time: its worker, which takes jobs, or its agent, which runs split models.
 
-State.explain_agent decides which of the two computes a workflow there, so that its images can be repeated. A GPU takes
-only the prompts of its present owner. It changes hands when none of those is waiting, because that unloads its models.
+The agent gets a GPU when the running prompt has a split model there. The worker gets it back when a prompt could have a
+job there. Each change unloads the previous owner's models.
 worker.py has the stages through which it passes.
 """
 
 from __future__ import annotations
 
-from ....prompts.plan import Mode, Plan, find_cluster_node
+from ....prompts.plan import Mode, find_cluster_node
 from .. import events
 from ..actions import Choice, Decision, FreeGPU, ReleaseGuest, UnloadChild
 from ..gpus import GPU
@@ -22,10 +22,8 @@ from ..state import State
 from ..timing import route_times
 from ..timing.pace import Loaded
 from . import jobs, version_jobs
-from .pool import Child
 from .worker import Stage, Trigger, Worker
 
-SETTLE_SECONDS = 120.0
 HANDOVER_SECONDS = 10.0  # The limit of a child's wait for its GPU, because an operator's model is never unloaded.
 # A child without models keeps the workspaces of PyTorch's libraries on its GPU, and their kernels in RAM.
 MAX_KEPT_GPU_BYTES = 256 << 20
@@ -42,14 +40,11 @@ def update(state: State) -> None:
             pool.workers[gpu.name] = Worker(gpu.name, gpu.accepts_guests)
     direct = {gpu.name for gpu in selectable if _belongs_to_child(state, gpu)}
     for name, worker in sorted(pool.workers.items()):
-        if worker.is_direct != (name in direct):
+        if worker.owns_gpu != (name in direct):
             _change_owner(state, worker)
-        elif not worker.is_direct and worker.stage is not Stage.AGENT and not _may_keep_child(state, name):
+        elif not worker.owns_gpu and worker.stage is not Stage.AGENT and not _may_keep_child(state, name):
             _evict(state, worker)
         _end_late_release(state, worker)
-    for gpu in selectable:
-        if state.latest is not None and state.may_take(state.latest.plan, gpu.name):
-            state.switch.follow_owner(state.latest.plan, gpu.name, gpu.name in direct)
 
 
 def begin_prompt(state: State, running: Running) -> None:
@@ -59,7 +54,7 @@ def begin_prompt(state: State, running: Running) -> None:
         return
     plan = route_times.unshare(running.item.plan)
     for worker in state.pool.list_workers(Stage.AGENT):
-        if state.is_direct(plan, worker.gpu) and _may_keep_child(state, worker.gpu):
+        if state.has_worker(plan, worker.gpu) and _may_keep_child(state, worker.gpu):
             worker.apply(state.now, Trigger.EXPECT_QUEUE)
 
 
@@ -109,21 +104,21 @@ def decide_wait(state: State, event: events.GPUsAwaited) -> None:
 
 def _change_owner(state: State, worker: Worker) -> None:
     pool = state.pool
-    reason = NEEDED if worker.is_direct else TAKEN
+    reason = NEEDED if worker.owns_gpu else TAKEN
     for job in [job for job in (*state.list_active_jobs(), *state.tests) if job.gpu == worker.gpu]:
         jobs.drop(state, job, reason)
-    if (child := pool.find_own(worker.gpu)) is not None:  # The relaying child of another PC's GPU serves both owners.
+    if (child := pool.find_own(worker.gpu)) is not None:  # A guest's child stays while the agent owns its GPU.
         child.loaded = Loaded()
-    if not worker.is_direct:
-        if child is not None and not worker.is_guest:
-            pool.stop(state.now, child, reason)
+    if worker.owns_gpu and state.latest is not None:
+        state.switch.forget_gpu(state.latest.plan, worker.gpu)
+    if not worker.owns_gpu:
         worker.apply(state.now, Trigger.CLAIM)
     elif not worker.has_child or not _may_keep_child(state, worker.gpu):
         _evict(state, worker)
     elif worker.is_guest and worker.stage is Stage.DIRECT:
         worker.apply(state.now, Trigger.RELEASE)
         state.outbox.add(ReleaseGuest(worker.gpu))
-    elif child is not None and child.is_direct and child.has_seen_prompt:
+    elif child is not None and not child.is_for_guest and child.has_seen_prompt:
         worker.apply(state.now, Trigger.RELEASE)
         state.outbox.add(UnloadChild(child.id))
     else:
@@ -144,10 +139,10 @@ def _end_late_release(state: State, worker: Worker) -> None:
 
 
 def _may_keep_child(state: State, gpu: str) -> bool:
-    """Returns False if a GPU gets no direct jobs, or if the running prompt may need all of its memory."""
+    """Returns False if a GPU has no worker, or if the running prompt may need all of its memory."""
     if gpu not in state.household.others or not state.settings.uses_other_gpus:
         return False
-    if not state.is_direct(None, gpu) or state.latest and state.explain_direct_backoff(state.latest.plan, gpu):
+    if not state.has_worker(None, gpu) or state.latest and state.explain_direct_backoff(state.latest.plan, gpu):
         return False
     if (running := state.running) is None or not _is_awaited(state, gpu):
         return True
@@ -172,44 +167,27 @@ def _is_awaited(state: State, gpu: str) -> bool:
 
 def _belongs_to_child(state: State, gpu: GPU) -> bool:
     name = gpu.name
-    is_direct = state.pool.workers[name].is_direct
+    owns_gpu = state.pool.workers[name].owns_gpu
     running = state.running
-    if running is not None and running.chosen_gpu == name != running.gpu:  # With Running.gpu, the agent computes it.
-        return state.is_direct(running.item.plan, name) and not running.chosen_obstacle
+    if running is not None and running.chosen_gpu == name != running.gpu:  # With Running.gpu, it has a split model.
+        return state.has_worker(running.item.plan, name) and not running.chosen_obstacle
     if _is_awaited(state, name):
         return False
     if not state.settings.uses_other_gpus and not (state.latest and state.latest.run_on):
         return False
     child = state.pool.find_own(name)
     if child is not None and child.job is not None and not child.job.is_done:
-        return is_direct
+        return owns_gpu
     if any(job.gpu == name and job.is_delivering for job in state.list_active_jobs()):
-        return is_direct
-    if not state.is_direct(None, name):
+        return owns_gpu
+    if not state.has_worker(None, name):
         return False
-    if name in version_jobs.list_due(state):
+    if owns_gpu or name in version_jobs.list_due(state):
         return True
-    owners = {state.is_direct(plan, name) for plan in _list_next_plans(state, name, child)}
-    if owners:
-        return is_direct if is_direct in owners else not is_direct
-    if state.latest is not None:
-        return is_direct
-    # Before the first prompt, only a readiness job would run, which must not evict a model.
-    return is_direct or not gpu.holds_agents_model
-
-
-def _list_next_plans(state: State, gpu: str, child: Child | None) -> list[Plan]:
-    """Returns the plans of the prompts that have no job yet, and otherwise that of the latest prompt.
-
-    A user may alternate between two workflows, so a single prompt takes no loaded GPU from its owner at once.
-    """
-
-    def is_candidate(plan: Plan) -> bool:
-        return bool(plan.targets) and state.may_try(plan, gpu)
-
+    if state.latest is None:  # Only a readiness job would run, which must not evict a model.
+        return not gpu.holds_agents_model
     items = [*state.list_waiting(), *state.list_open_guess()]
-    waiting = [item.plan for item in items if state.is_eligible(item) and not state.has_job(item)]
-    has_settled = state.is_comfyui_idle and state.now - state.last_prompt_end >= SETTLE_SECONDS
-    is_loaded = child is not None and bool(child.loaded.files)
-    latest = [state.latest.plan] if state.latest and (has_settled or not is_loaded) else []
-    return list(filter(is_candidate, waiting)) or list(filter(is_candidate, latest))
+    plans = [item.plan for item in items if state.is_eligible(item) and not state.has_job(item)]
+    if state.find_home(state.latest) != name or state.is_eligible(state.latest):  # Otherwise its split model stays.
+        plans.append(state.latest.plan)
+    return any(plan.targets and state.may_try(plan, name) for plan in plans)

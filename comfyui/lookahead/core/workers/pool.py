@@ -8,7 +8,6 @@ from __future__ import annotations
 import dataclasses
 import enum
 import itertools
-from collections.abc import Collection
 from typing import NamedTuple
 
 from ...reasons import Reason
@@ -71,14 +70,16 @@ class GuestStart:
 
 @dataclasses.dataclass(eq=False)
 class Child:
+    """Holds the jobs of one GPU. A direct child computes them, and a guest's child prepares their data on the CPU."""
+
     id: int
+    gpu: str
+    is_for_guest: bool
     idle_since: float  # Or its start, until it is ready.
     silence: Silence | None = None  # It is None while the child is idle.
-    gpu: str = ""  # It keeps that GPU's models in its cache, so it stays with it.
-    is_direct: bool = False  # It has opened that GPU instead of ComfyUI's, and so can serve no other.
     loaded: Loaded = Loaded()
     loaded_epoch: int = 0
-    has_process: bool = True  # A guest's child only holds the jobs of its GPU, until one of them needs this PC.
+    has_process: bool = True  # A guest's child has none until a job has a node that runs on this PC.
     is_ready: bool = False
     importing: str = ""  # The name of a pack.
     job: Job | None = None  # It keeps a cancelled job until it has reported that job's end.
@@ -135,34 +136,30 @@ class Pool:
     @property
     def direct_gpus(self) -> frozenset[str]:
         """The GPUs whose owner is a direct child, even before it starts."""
-        return frozenset([gpu for gpu, worker in self.workers.items() if worker.is_direct])
+        return frozenset([gpu for gpu, worker in self.workers.items() if worker.owns_gpu])
 
     @property
     def guest_gpus(self) -> frozenset[str]:
-        return frozenset([gpu for gpu, worker in self.workers.items() if worker.is_guest and worker.is_direct])
+        return frozenset([gpu for gpu, worker in self.workers.items() if worker.is_guest and worker.owns_gpu])
 
     @property
     def local_direct_gpus(self) -> frozenset[str]:
-        return frozenset([gpu for gpu, worker in self.workers.items() if not worker.is_guest and worker.is_direct])
+        return frozenset([gpu for gpu, worker in self.workers.items() if not worker.is_guest and worker.owns_gpu])
 
-    def list_relaying(self) -> list[Child]:
-        """Returns the children on ComfyUI's GPU, which send their forwards to an agent or prepare a guest's data."""
-        return [child for child in self.children.values() if not child.is_direct]
-
-    def count_relaying_processes(self) -> int:
-        return sum(child.has_process for child in self.list_relaying())
+    def list_for_guests(self) -> list[Child]:
+        return [child for child in self.children.values() if child.is_for_guest]
 
     def has_process_for(self, gpu: str) -> bool:
         """Returns whether a job for a guest's GPU would find a process on ComfyUI's PC."""
         own = self.find_own(gpu)
-        return own.has_process if own else any(not child.gpu for child in self.list_relaying())
+        return own is not None and own.has_process
 
     def list_direct(self) -> list[Child]:
-        return [child for child in self.children.values() if child.is_direct]
+        return [child for child in self.children.values() if not child.is_for_guest]
 
     def is_serving(self, child: Child) -> bool:
         """Returns False for a direct child that gets no job, because the agent has its GPU or has yet to leave it."""
-        return not child.is_direct or self.workers[child.gpu].stage is Stage.DIRECT
+        return child.is_for_guest or self.workers[child.gpu].stage is Stage.DIRECT
 
     def count_loaded_direct(self) -> int:
         """Returns how many direct children hold models, or are about to."""
@@ -181,11 +178,6 @@ class Pool:
         is_changing_owner = bool(self.list_workers(Stage.RELEASING, Stage.HANDOVER))
         return is_changing_owner or not all(child.is_idle for child in self.children.values())
 
-    @property
-    def is_growing(self) -> bool:
-        """Whether a relaying child is starting."""
-        return not all(child.is_ready for child in self.list_relaying())
-
     def find_own(self, gpu: str) -> Child | None:
         return next((child for child in self.children.values() if child.gpu == gpu and self.is_serving(child)), None)
 
@@ -202,25 +194,15 @@ class Pool:
         """Has the direct children free their GPUs, as the agents do when the user unloads the models."""
         for child in self.children.values():
             child.loaded = Loaded()
-            if child.is_direct and child.has_had_job:
+            if not child.is_for_guest and child.has_had_job:
                 self._outbox.add(UnloadChild(child.id))
             elif child.gpu in self.guest_gpus:
                 self._outbox.add(UnloadGuest(child.gpu))
 
-    def choose_child(self, gpu: str, gpus_in_use: Collection[str] = ()) -> Child | None:
-        """Returns the idle child for a GPU's next job. It takes another GPU's child only if no new one is coming."""
-        worker = self.find_worker(gpu)
-        if worker.stage is Stage.RELEASING:
-            return None
-        if (own := self.find_own(gpu)) is not None:
-            return own if own.is_idle else None
-        if worker.is_direct and not worker.is_guest:
-            return None
-        idle = [child for child in self.list_relaying() if child.is_idle]
-        idle.sort(key=lambda child: (bool(child.gpu), child.idle_since))
-        if self.is_growing:
-            return next((child for child in idle if not child.gpu), None)
-        return next((child for child in idle if child.gpu not in gpus_in_use), None)
+    def choose_child(self, gpu: str) -> Child | None:
+        """Returns a GPU's child if it can begin a job now."""
+        own = self.find_own(gpu)
+        return own if own is not None and own.is_idle and self.find_worker(gpu).owns_gpu else None
 
     def find_holder(self, job_id: int) -> Child | None:
         return next((child for child in self.children.values() if child.job and child.job.id == job_id), None)
@@ -239,31 +221,26 @@ class Pool:
         self._outbox.add(CloseGuest(worker.gpu))
         self.note_closed_guest(now, worker)
         failure = Failure(failures.PROCESS, Reason.CHILD_HANGS_AT_START(), Reason.CHILD_SILENT())
-        return Loss(direct_gpu=worker.gpu, failure=failure) if worker.is_direct else Loss()
+        return Loss(direct_gpu=worker.gpu, failure=failure) if worker.owns_gpu else Loss()
 
-    def shrink(self, now: float, max_children: int) -> list[Loss]:
-        """Ends the children beyond a number."""
-        idle_last = sorted(self.children.values(), key=lambda child: child.job is None)
-        return [Loss(self._remove(now, child, Reason.CHILD_STOPPED())) for child in idle_last[max_children:]]
+    def stop_all(self, now: float) -> list[Loss]:
+        return [Loss(self._remove(now, child, Reason.CHILD_STOPPED())) for child in list(self.children.values())]
 
     def may_start(self) -> bool:
         return not self._backoffs.is_suspended(backoffs.RESTART) and not self._backoffs.is_suspended(backoffs.CHILD)
 
-    def start(self, now: float, reason: str, direct_gpu: GPU | None = None) -> Child:
-        gpu = direct_gpu.name if direct_gpu else ""
-        if direct_gpu is not None:
-            worker = self.workers[gpu]
-            worker.apply(now, Trigger.TAKE if worker.is_direct else Trigger.START_STANDBY)
-        child = self._add(now, gpu, is_direct=bool(direct_gpu))
-        self.start_process(now, child, reason, direct_gpu.uuid if direct_gpu else "")
-        return child
+    def start(self, now: float, gpu: GPU, reason: str) -> None:
+        """Starts a direct child."""
+        worker = self.workers[gpu.name]
+        worker.apply(now, Trigger.TAKE if worker.owns_gpu else Trigger.START_STANDBY)
+        self.start_process(now, self._add(now, gpu.name, is_for_guest=False), reason, gpu.uuid)
 
     def add_for_guest(self, now: float, gpu: str) -> None:
         """Adds a child without a process, which can pass jobs to a GPU's guest at once."""
-        self._add(now, gpu, is_direct=False)
+        self._add(now, gpu, is_for_guest=True)
 
-    def _add(self, now: float, gpu: str, is_direct: bool) -> Child:
-        child = Child(next(self._ids), now, gpu=gpu, is_direct=is_direct, has_process=False, is_ready=True)
+    def _add(self, now: float, gpu: str, is_for_guest: bool) -> Child:
+        child = Child(next(self._ids), gpu, is_for_guest, now, has_process=False, is_ready=True)
         self.children[child.id] = child
         self.has_started = True
         return child
@@ -287,7 +264,7 @@ class Pool:
         """Ends a worker's child or guest, if it has one."""
         if child := self.find_direct(worker.gpu):
             self._remove(now, child, reason)
-        elif worker.is_guest and (worker.has_child or worker.is_direct):  # A GuestClosed may be about an earlier guest.
+        elif worker.is_guest and (worker.has_child or worker.owns_gpu):  # A GuestClosed may be about an earlier guest.
             self._outbox.add(CloseGuest(worker.gpu))
             self.note_closed_guest(now, worker)
 
@@ -314,7 +291,7 @@ class Pool:
         return self._lose(now, child, error, frames, has_crashed=True)
 
     def fail_start(self, now: float, child: Child, failure: Failure, has_crashed: bool = False) -> Loss:
-        """A direct child's failure does not count against the others, which leave its GPU to the agent."""
+        """A direct child's failure counts only against its own GPU."""
         was_serving = self.is_serving(child)
         failed_job = self._remove(now, child, failure.summary)
         if not was_serving:  # The agent's models may have filled its GPU.
@@ -322,28 +299,25 @@ class Pool:
         self.has_started = False
         if failure.stage == failures.GPU or has_crashed:
             self._backoffs.count(_identify_low_integrity(child), failure)
-        if child.is_direct:
+        if not child.is_for_guest:
             return Loss(direct_gpu=child.gpu, failure=failure)
         self._count_failure(now, backoffs.CHILD, failure)
         return Loss(failed_job)
 
     # The following methods follow the jobs of children.
 
-    def reserve(self, now: float, child: Child, job: Job) -> None:
+    def reserve(self, child: Child, job: Job) -> None:
         child.job = job
-        if job.gpu and job.gpu != child.gpu:
-            self._leave_guest(now, child)
-        if job.gpu and (job.gpu != child.gpu or job.purpose is Purpose.READINESS):
-            child.gpu = job.gpu
+        if job.purpose is Purpose.READINESS:
             child.loaded = Loaded()
 
-    def send(self, now: float, child: Child, job: Job, gpu_bytes: int) -> None:
+    def send(self, now: float, child: Child, job: Job) -> None:
         child.silence = Silence(Awaited.ACCEPTANCE, now)
         child.has_had_job = True
         if job.is_guest and self.workers[job.gpu].stage is not Stage.DIRECT:  # The job's driver starts the guest.
             self.workers[job.gpu].apply(now, Trigger.TAKE)
         child.has_seen_prompt |= job.purpose is not Purpose.READINESS
-        self._outbox.add(SendJob(job, child.id, gpu_bytes, self.count_loaded_direct()))
+        self._outbox.add(SendJob(job, child.id, self.count_loaded_direct()))
 
     def note_progress(self, now: float, child: Child) -> None:
         if child.is_working:
@@ -365,9 +339,7 @@ class Pool:
 
     def release(self, now: float, child: Child) -> None:
         """Makes a child idle after the end of its job."""
-        if child.job is not None and child.job.purpose is Purpose.LOADERS:
-            self._backoffs.forget(backoffs.LOADERS)
-        elif child.job is not None and (child.job.has_sampled or child.job.is_delivering):
+        if child.job is not None and (child.job.has_sampled or child.job.is_delivering):
             self._backoffs.forget(backoffs.RESTART)
         child.job = None
         child.silence = None
@@ -389,36 +361,31 @@ class Pool:
             summary = f"{child.importing} {pack_reason}"
             self._count_failure(now, None, dataclasses.replace(failure, stage=failures.PACK, summary=summary))
             return Loss(failed_job, has_broken_pack=True)
-        if failed_job is not None and failed_job.is_direct:  # It counts against that GPU's direct jobs.
+        if failed_job is not None:  # It counts against that GPU's worker.
             failed_job.failure = failure
-        elif child.job is not None and child.job.is_direct:  # Its prompt has given up that job already.
+        elif child.job is not None:  # Its prompt has given up that job already.
             return Loss(direct_gpu=child.gpu, failure=failure)
         else:
-            self._count_failure(now, None if child.is_direct else _identify_work(child.job), failure)
+            self._count_failure(now, None, failure)
         return Loss(failed_job)
 
     def _remove(self, now: float, child: Child, reason: str) -> Job | None:
         """Returns the job that fails with that child."""
         del self.children[child.id]
-        self._outbox.add(StopChild(child.id, reason, child.is_direct))
-        if child.is_direct:
+        self._outbox.add(StopChild(child.id, reason, not child.is_for_guest))
+        if not child.is_for_guest:
             self.workers[child.gpu].apply(now, Trigger.END)
         if child.gpu in self.guest_gpus and not child.is_ready:  # Only its process has failed, which few jobs need.
-            successor = self._add(now, child.gpu, is_direct=False)
+            successor = self._add(now, child.gpu, is_for_guest=True)
             successor.loaded = child.loaded
             successor.loaded_epoch = child.loaded_epoch
-        else:
-            self._leave_guest(now, child)
+        elif child.gpu in self.guest_gpus:  # A guest ends with its child.
+            self.end_direct(now, self.workers[child.gpu], reason)
         if child.job is None or child.job.is_done:
             return None
         child.job.phase = Phase.FAILED
         child.job.error = reason
         return child.job
-
-    def _leave_guest(self, now: float, child: Child) -> None:
-        """Ends the guest whose data a relaying child has prepared."""
-        if child.gpu in self.guest_gpus:
-            self.end_direct(now, self.workers[child.gpu], "")
 
     def _count_failure(self, now: float, work: Scope | None, failure: Failure) -> None:
         """work is None if nothing has been lost that a new child would attempt again."""
@@ -431,11 +398,5 @@ class Pool:
 
 
 def _identify_low_integrity(child: Child) -> Scope:
-    """All relaying children open ComfyUI's GPU, so they share one scope."""
-    return Scope(Attempt.LOW_INTEGRITY, child.gpu if child.is_direct else "")
-
-
-def _identify_work(job: Job | None) -> Scope | None:
-    if job is None:
-        return None
-    return backoffs.LOADERS if job.purpose is Purpose.LOADERS else backoffs.identify_work(job.plan, job.gpu)
+    """The children of guests open no GPU, so they share one scope."""
+    return Scope(Attempt.LOW_INTEGRITY, "" if child.is_for_guest else child.gpu)

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from ....prompts import graph
-from ....prompts.plan import PRELOAD_NODE, Cut, Mode, Plan, make_stand_in
+from ....prompts.plan import PRELOAD_NODE, Cut, Plan, make_stand_in
 from ..placement import filters, situations
 from ..queued import Queued
 from ..state import State
@@ -49,7 +49,7 @@ def list_due(state: State) -> list[str]:
 def _can_preload(state: State, item: Queued) -> bool:
     """The user has not pressed Run, so only ComfyUI's own loaders may run, on files that cannot hold code."""
     plan = item.plan
-    if plan.mode is not Mode.OTHER_PCS or not situations.is_automatic(state, item) or not state.is_eligible(item):
+    if not situations.is_automatic(state, item) or not state.is_eligible(item):
         return False
     loaders = plan.users_loaders
     texts = (text for value in loaders.values() for text in value["inputs"].values() if isinstance(text, str))
@@ -65,7 +65,7 @@ def start_due(state: State) -> None:
         return
     plan = state.preview.plan
     for gpu in list_due(state):
-        child = state.pool.find_own(gpu) or state.pool.choose_child(gpu)
+        child = state.pool.find_own(gpu)
         if child is not None and child.is_idle:
             state.edit.tried.add(gpu)
             job = jobs.create(state, state.preview, _cut(plan), gpu, Purpose.PRELOAD, "the user has chosen its models")

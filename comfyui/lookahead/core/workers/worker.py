@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The state machine of one GPU: whether its agent or a direct child computes there, and whether that child exists.
+"""The state machine of one GPU: whether its agent or a direct child owns it, and whether that child exists.
 
 The direct child of a GPU in another PC is a guest. A new child needs as long to start as ComfyUI, so a child without
 models may wait beside the agent's. Its CUDA context counts against the agent's reserve.
@@ -27,9 +27,9 @@ class Stage(enum.Enum):
 
 class Trigger(enum.Enum):
     CLAIM = enum.auto()  # The next prompts are for a direct child.
-    LEND = enum.auto()  # They are for the agent, and the child has had no models.
-    RELEASE = enum.auto()  # They are for the agent, and the child has had models.
-    EVICT = enum.auto()  # The GPU must be without a child, or its next prompts are for the agent and it has none.
+    LEND = enum.auto()  # A split model needs the GPU, and the child has had no models.
+    RELEASE = enum.auto()  # The same, but the child has had models.
+    EVICT = enum.auto()  # The GPU must be without a child, or a split model needs it and it has none.
     EXPECT_QUEUE = enum.auto()  # All GPUs share an image, and a queue of such prompts would need a child.
     START_STANDBY = enum.auto()  # A child starts beside the agent's models.
     CONFIRM = enum.auto()  # The child has reported that its memory is free.
@@ -73,7 +73,7 @@ class IllegalTransition(Exception):
 class Worker:
     def __init__(self, gpu: str, is_guest: bool = False) -> None:
         self.gpu = gpu
-        self.is_guest = is_guest  # The GPU is in another PC. Its direct jobs also need a relaying child here.
+        self.is_guest = is_guest  # The GPU is in another PC. A child on this PC holds its jobs.
         self.since = 0.0  # The time of the latest transition.
         self._stage = Stage.AGENT
 
@@ -82,7 +82,7 @@ class Worker:
         return self._stage
 
     @property
-    def is_direct(self) -> bool:
+    def owns_gpu(self) -> bool:
         return self._stage in DIRECT_STAGES
 
     @property
