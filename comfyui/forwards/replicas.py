@@ -230,7 +230,7 @@ def list_replicas(target: Target, *, refresh: bool = False) -> list[Replica]:
     return deployment.replicas()
 
 
-def describe_copies() -> str:
+def _describe_copies() -> str:
     """Returns which PCs still copy the model of the running or latest sampling, with the remaining time, or ""."""
     return next(
         filter(None, (forwards_state.replicas.find(target).copy_progress for target in last_sampling_targets())), ""
@@ -397,7 +397,7 @@ class Routing:
                 _describe_rows(rows, *where, where[0] in self._lost) for where, rows in sorted(self._computed.items())
             ]
             could_use_help = self._is_sampling and self._demand is not None and self._demand.ready > 1
-        copies = describe_copies() if could_use_help else ""
+        copies = _describe_copies() if could_use_help else ""
         return [*lines, copies] if copies else lines
 
 

@@ -161,7 +161,8 @@ class Plan:
     def input_sockets(self) -> dict[str, frozenset[int]]:
         """The inputs of this plan and of its output_plan, each with the sockets that their jobs use."""
         sockets = dict(self.output_plan.input_sockets) if self.output_plan else {}
-        sockets.update({node: self.shareable[node].union(sockets.get(node, ())) for node in self.inputs})
+        own = () if self.direct_obstacle else self.inputs  # A split model needs no data ahead of its turn.
+        sockets.update({node: self.shareable[node].union(sockets.get(node, ())) for node in own})
         return sockets
 
     @functools.cached_property
@@ -174,14 +175,6 @@ class Plan:
         """Returns the guest_inputs that a job needs, and that ComfyUI has not computed. prompt has the job's nodes."""
         needed = ancestors(prompt, targets, self.guest_inputs.__contains__)
         return [node for node in needed if node in self.guest_inputs and prompt[node]["class_type"] != INPUT_NODE]
-
-    def list_conditionings(self) -> list[str]:
-        """Returns the nodes before the samplers that encode or change a text."""
-        return [
-            node
-            for node in self.child_prompt
-            if node not in self.sampled and "CONDITIONING" in self.classes[node].outputs
-        ]
 
     def list_costly(self) -> list[str]:
         """Returns the shareable nodes that use a model."""
@@ -218,11 +211,6 @@ def find_cluster_node(prompt: Prompt) -> str:
     return next(
         (node for node, value in prompt.items() if value["class_type"].startswith((LOADER_PREFIX, RUN_ON_CLUSTER))), ""
     )
-
-
-def find_plain_cluster_loaders(prompt: Prompt) -> Prompt:
-    """Returns those of the pack's loaders that depend on no other node."""
-    return {node: value for node, value in find_cluster_loaders(prompt).items() if not links(value)}
 
 
 def make_stand_in(name: str, /, **inputs: Any) -> Node:

@@ -25,6 +25,8 @@ def apply_readiness(screen: Screen, read_readiness: Callable[[], dict[str, Any]]
         return screen
     readiness = read_readiness()
     state = readiness["state"]
+    if state == "no_worker":  # No test will follow, and split models work.
+        return {**screen, "title": (TITLES if has_other_pcs else SINGLE_PC_TITLES)["off"], "text": readiness["text"]}
     if state not in TITLES:
         return screen
     title = (TITLES if has_other_pcs else SINGLE_PC_TITLES)[state]

@@ -141,7 +141,7 @@ def _build_gpu_row(content: Content, gpu: Content, machine: Content) -> Row:
     if name in lookahead["other_pcs"] and content["settings"]["uses_other_gpus"]:
         run_on = Button(f"Run on {shorten_name(name)}", Action.RUN_ON, (name,))
         folded.insert(0, run_on)
-        if status.code == "ready":
+        if status.code in ("ready", health.NO_WORKER):
             status = dataclasses.replace(status, buttons=(run_on,))
     if gpu["is_used"] and gpu["can_retry"]:
         folded.append(Button("Try ComfyUI's code again", Action.RETRY))
@@ -309,12 +309,11 @@ def _explain_full_gpu(machine: Content, gpu: Content) -> Status | None:
     return Status("full", Tone.WARNING, "Other programs fill its memory.", buttons=(HOW_TO_FIX,), details=details)
 
 
-def _needs_agent(route: Content | None, gpu: Content) -> bool:
-    """Returns whether the agent would compute the next prompt on a GPU, instead of a direct child."""
+def _needs_agents(route: Content | None) -> bool:
+    """Returns whether the agents would compute the next prompt together."""
     upcoming = route and route["next"]
     is_together = upcoming and upcoming["route"] == "together" and not upcoming.get("shares_steps")
-    is_shared = bool(route and route["choice"] == options.ALL_TOGETHER or is_together)
-    return is_shared or gpu["engine"] == "agent"
+    return bool(route and route["choice"] == options.ALL_TOGETHER or is_together)
 
 
 def _explain_idle(lookahead: Content, gpu: Content) -> Status:
@@ -329,13 +328,15 @@ def _explain_idle(lookahead: Content, gpu: Content) -> Status:
     if route and route["choice"] == options.THIS_GPU:
         button = Button("Choose Automatic", Action.CHOOSE_AUTOMATIC, (route["model"] if route["is_for_model"] else "",))
         return Status("route_here", Tone.IDLE, 'Idle: the route is "This GPU only"', buttons=(button,))
+    if gpu["engine"] == "agent" and not _needs_agents(route):
+        return _make_idle(health.NO_WORKER, Tone.WARNING, "Takes no queued prompts", gpu["engine_text"])
     if idleness["has_returned"]:
         return Status("returned", Tone.WARNING, "Idle: it made this workflow slower", buttons=(RETRY_WORKFLOW,))
     if idleness["reason"]:
         return _make_idle("unneeded", Tone.IDLE, "Idle during this queue", idleness["reason"])
     readiness = next((each for each in lookahead["readiness"]["pcs"] if each["name"] == gpu["name"]), None)
-    if readiness is None or readiness["state"] == health.READY:
-        if _needs_agent(route, gpu) and not gpu["has_tested_agent"]:
+    if readiness is None or readiness["state"] in (health.READY, health.NO_WORKER):
+        if _needs_agents(route) and not gpu["has_tested_agent"]:
             return Status("untested", Tone.IDLE, "Not tested yet", "Its test did not cover the next prompt's route.")
         return Status("ready", Tone.READY, "Idle and ready")
     if readiness["state"] == health.WAITING and readiness["is_starting"]:

@@ -26,9 +26,7 @@ from collections.abc import Callable, Collection
 from typing import Any, TypeVar
 
 from ...endpoint import state as endpoint_state
-from ...forwards import replicas
 from ...host import interrupt, progress
-from ...prompts.plan import Plan
 from ..core import actions, events
 from ..core.gpus import Household
 from ..core.placement.routes import GroupDoubt
@@ -72,7 +70,7 @@ class Dispatcher:
         self.checks = checks
         self.clock = clock
         self.claims = claims.Claims(queue)
-        self.plans = Plans(self._is_shared, input_files.digest)
+        self.plans = Plans(input_files.digest)
         self.effects = Effects(
             self.post, self.find_catalog, lambda: self.read_household().gpus, self.read_usage, queue, checks
         )
@@ -238,7 +236,7 @@ class Dispatcher:
     def describe(self) -> dict[str, Any]:
         """Returns the content of the tab."""
         self.start()  # The next answer has the GPUs that have joined or left.
-        texts = overview.Texts(self.poller.copies, replicas.describe_copies(), _find_label)
+        texts = overview.Texts(self.poller.copies, _find_label)
         content = self.query(lambda state: overview.describe(state, texts))
         household, stored = self.query(lambda state: (state.household, state.settings))
         content["checks"] = self.checks.describe(household, stored.uses_other_gpus)
@@ -248,9 +246,6 @@ class Dispatcher:
     def read_history(self) -> tuple[float, list[Record], list[failures.Entry]]:
         """Returns the clock's time, the records of the recent prompts and the recent failures."""
         return self.query(lambda state: (state.now, list(state.records.recent), list(state.failures.recent)))
-
-    def _is_shared(self, plan: Plan) -> bool:
-        return self.query(lambda state: state.switch.is_shared(plan))
 
 
 def _find_label(item: Queued) -> str:

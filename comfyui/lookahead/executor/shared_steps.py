@@ -128,7 +128,7 @@ class SharedSampling:
             self._key = self._keys.compute(call)
             self._rounded = results.read_rounded(call)
         except NoKey as error:
-            return Reason.NEEDS_REPLAY(cause=error)
+            return Reason.NO_KEY(cause=error)
         except Exception as error:  # Another pack's guider may have any attributes.
             log.debug("distorch: cannot share this sampling", exc_info=True)
             return Reason.COUPLED_ROWS(patch=f"a guider that cannot be read ({type(error).__name__})")

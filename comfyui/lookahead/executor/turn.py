@@ -140,8 +140,9 @@ class Turn(progress.ProgressHandler):
             self._substitution = self._substituter.substitute(self._item, plan, placement)
             self._can_return = not placement.keeps_loaders and not route.is_required and self._earlier is None
             self._video_cause = route.cause if placement.engine is Engine.VIDEO and not route.is_needed else None
-        elif self._plan.moves and self._dispatcher.query(lambda state: situations.is_automatic(state, self._item)):
-            self._counter = counting.Counter()
+        elif self._plan.moves:
+            is_automatic = self._dispatcher.query(lambda state: situations.is_automatic(state, self._item))
+            self._counter = counting.Counter() if is_automatic else None
         prompt = self._substituter.make_prompt(self._item, self._substitution, placed.kept_files)
         if placement is not None:
             self._running.times.is_substituted = True

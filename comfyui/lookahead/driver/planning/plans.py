@@ -37,10 +37,9 @@ class Entry(NamedTuple):
 class Plans:
     """Any thread may use it. Its lock is not held while a plan is made."""
 
-    def __init__(self, is_shared: Callable[[Plan], bool], digest_inputs: Callable[[Node], str] = lambda _: "") -> None:
+    def __init__(self, digest_inputs: Callable[[Node], str] = lambda _: "") -> None:
         """digest_inputs returns a digest of the input files that a node names, or "" if there are none."""
         self._digest_inputs = digest_inputs
-        self._is_shared = is_shared
         self._lock = threading.Lock()
         self._catalog = Catalog(Permissions(), Imports())
         self._items: LRU[tuple[int, int], Queued] = LRU(MAX_ITEMS)  # By version and prompt.
@@ -61,7 +60,7 @@ class Plans:
         item = self._items.get(key)
         is_replaced = item is not None and is_shared is not None and is_shared != (item.plan.mode is Mode.SHARED)
         if item is None or is_replaced:
-            plan = self._make(entry, rules, is_shared)
+            plan = self._make(entry, rules, bool(is_shared))
             item = Queued(entry.id, entry.number, entry.prompt, plan, entry.extra_data, entry.outputs)
             item.input_digests = self._digest_samplers_inputs(entry.prompt, plan)
         with self._lock:
@@ -79,7 +78,7 @@ class Plans:
         files = graph.fold(prompt, samplers, add_files)
         return {node: graph.digest(sorted(digest for _, digest in files[node])) for node in samplers if files[node]}
 
-    def _make(self, entry: Entry, rules: PlanRules, is_shared: bool | None) -> Plan:
+    def _make(self, entry: Entry, rules: PlanRules, is_shared: bool) -> Plan:
         run_on = queued.find_run_on(entry.extra_data)
         catalog = self.find_catalog(rules)
 
@@ -90,8 +89,6 @@ class Plans:
 
         try:
             plan = make(Mode.OTHER_PCS if rules.uses_other_gpus or run_on else Mode.EXPLICIT)
-            if plan.mode is not Mode.OTHER_PCS or run_on:
-                return plan
-            return make(Mode.SHARED) if is_shared or is_shared is None and self._is_shared(plan) else plan
+            return make(Mode.SHARED) if is_shared and plan.mode is Mode.OTHER_PCS and not run_on else plan
         except Exception as error:  # A node of another pack may declare anything.
             return Plan(obstacle=f"its nodes cannot be analysed ({error!r})")
