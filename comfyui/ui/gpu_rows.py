@@ -328,8 +328,8 @@ def _explain_idle(lookahead: Content, gpu: Content) -> Status:
     if route and route["choice"] == options.THIS_GPU:
         button = Button("Choose Automatic", Action.CHOOSE_AUTOMATIC, (route["model"] if route["is_for_model"] else "",))
         return Status("route_here", Tone.IDLE, 'Idle: the route is "This GPU only"', buttons=(button,))
-    if gpu["engine"] == "agent" and not _needs_agents(route):
-        return _make_idle(health.NO_WORKER, Tone.WARNING, "Takes no queued prompts", gpu["engine_text"])
+    if gpu["worker_obstacle"] and not _needs_agents(route):
+        return _make_idle(health.NO_WORKER, Tone.WARNING, "Takes no queued prompts", gpu["worker_obstacle"])
     if idleness["has_returned"]:
         return Status("returned", Tone.WARNING, "Idle: it made this workflow slower", buttons=(RETRY_WORKFLOW,))
     if idleness["reason"]:

@@ -18,7 +18,6 @@ from .timing.estimates import TOGETHER
 from .workers import jobs, ownership
 
 
-
 def read_cluster(state: State, event: events.ClusterRead) -> None:
     previous = state.household
     _set_household(state, event.household)

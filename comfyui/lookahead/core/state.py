@@ -200,7 +200,9 @@ class State:
 
     def has_slow_adoption(self, plan: Plan) -> bool:
         adoption_seconds = self.forecast.adoption_seconds(plan)
-        return bool(adoption_seconds) and self.forecast.seconds(plan, HERE) - adoption_seconds < schedule.MIN_SAVED_SECONDS
+        if not adoption_seconds:
+            return False
+        return self.forecast.seconds(plan, HERE) - adoption_seconds < schedule.MIN_SAVED_SECONDS
 
     def has_inputs(self, item: Queued) -> bool:
         """Returns False while ComfyUI has yet to compute data that a job needs, or would compute a second time."""

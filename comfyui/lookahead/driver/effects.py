@@ -12,8 +12,8 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from ...endpoint import unload
 from ...endpoint import state as endpoint_state
+from ...endpoint import unload
 from ...errors import ClusterError
 from ..core import actions, events
 from ..core.gpus import GPU

@@ -61,8 +61,8 @@ def _find_current_failures(state: State) -> dict[Scope, Failure]:
         scope = backoffs.identify_direct(None, gpu.name)
         if gpu.uuid and state.backoffs.is_suspended(scope) and (cause := state.backoffs.find_cause(scope)):
             causes[scope] = cause
-    for gpu in activities.list_stalled_gpus(state):
-        causes[Scope(Attempt.WORK, gpu)] = Failure(failures.STALL, stalls.describe(gpu), "")
+    for name in activities.list_stalled_gpus(state):
+        causes[Scope(Attempt.WORK, name)] = Failure(failures.STALL, stalls.describe(name), "")
     return causes
 
 

@@ -79,6 +79,7 @@ def _describe_gpu(state: State, gpu: GPU) -> dict[str, Any]:
         "reason": health.write_sentence(absence, state) if absence else "",
         "engine": "agent" if cause else "comfyui",
         "engine_text": engine_text,
+        "worker_obstacle": health.write_sentence(cause, state) if cause else "",
         "has_tested_agent": health.has_tested_agent(state, gpu),
         "can_retry": bool(state.explain_direct_backoff(plan, gpu.name)),
     }

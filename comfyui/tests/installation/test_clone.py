@@ -13,10 +13,8 @@ import torch
 
 from comfyui import connection, page, wire
 from comfyui.cluster import DEMO
-from comfyui.endpoint import state as endpoint_state
 from comfyui.errors import ClusterError
 from comfyui.host import bundle, installed
-from comfyui.node_classes import local_demo
 from comfyui.setup import updates
 from comfyui.ui import sidebar
 from installation.test_setup import HERE, Archive, reply

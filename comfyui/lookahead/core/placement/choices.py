@@ -10,7 +10,6 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from ....prompts.plan import Mode, Plan
-from ...reasons import Reason
 from ..queued import Queued
 from ..retries import backoffs
 from ..state import State

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from .... import boundary, nodes
 from ....endpoint import state as endpoint_state
-from ...core.gpus import GPU, SWITCHED_OFF, Identity
+from ...core.gpus import GPU, NO_COMFYUI, SWITCHED_OFF, Identity
 from .comfyui_gpus import Traits, list_matches, normalise_uuid
 
 TIMEOUT_SECONDS = 3.0
@@ -25,11 +25,8 @@ MAY_BE_OWN = "it may be ComfyUI's own GPU, because PyTorch reports no UUID that 
 NOT_NVIDIA = "ComfyUI's own code runs on another GPU only if both GPUs are NVIDIA's and report a UUID"
 # These are the same for another PC, by its field direct_jobs.
 GUEST_OBSTACLES = {
-    "not_allowed": (
-        "that PC does not allow ComfyUI jobs. "
-        'They are faster, so press "Allow ComfyUI jobs" in its distorch tab'
-    ),
-    "no_comfyui": "that PC does not share its GPU from a ComfyUI. With the same ComfyUI as here, it would be faster",
+    "not_allowed": 'its PC does not allow ComfyUI jobs. Press "Allow ComfyUI jobs" in its distorch tab',
+    "no_comfyui": NO_COMFYUI,
 }
 NO_NODE_OUTPUTS = "this ComfyUI is too new or too old for node outputs"
 BUSY_GPU = "gpu_busy"  # The code in other_use for a program that the agent does not know.
@@ -105,7 +102,6 @@ def list_gpus(answer: Answer, choices: Mapping[str, bool], usage: Usage) -> tupl
             is_confined = node.get("confines_guests") is True and gpu.name not in usage.unconfined_guests
             allows_all_nodes = node.get("allows_all_nodes") is True
             offer = dataclasses.replace(gpu, accepts_guests=not obstacle, direct_obstacle=obstacle)
-            offer = dataclasses.replace(offer, device_obstacle=device_obstacle)
             gpus.append(dataclasses.replace(offer, confines_guests=is_confined, allows_all_nodes=allows_all_nodes))
     own_model = usage.own.model if usage.own else ""
     gpus = [dataclasses.replace(gpu, equals_own=bool(own_model) and gpu.model == own_model) for gpu in gpus]
@@ -190,7 +186,7 @@ def _list_local(answer: Answer, choices: Mapping[str, bool], usage: Usage) -> li
             device = {**device, "other_use": ""}
         gpu = _describe_gpu(answer, each.node, device, choices)
         gpu = dataclasses.replace(gpu, uuid="" if obstacle else each.traits.uuid, direct_obstacle=obstacle)
-        gpu = dataclasses.replace(gpu, is_local=True, device_obstacle=obstacle if obstacle == NOT_NVIDIA else "")
+        gpu = dataclasses.replace(gpu, is_local=True)
         uuid = each.traits.uuid
         original = next((other for other in local[:index] if uuid and other.traits.uuid == uuid), None)
         if index in claims:  # The agent takes ComfyUI's work for that of another program.
