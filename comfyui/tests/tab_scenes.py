@@ -34,7 +34,7 @@ from comfyui.host import bundle, user_settings
 from comfyui.lookahead import installation
 from comfyui.lookahead import state as lookahead_state
 from comfyui.lookahead.core import events
-from comfyui.lookahead.core.gpus import SWITCHED_OFF, Candidates, Household, find_node
+from comfyui.lookahead.core.gpus import SWITCHED_OFF, Household, find_node
 from comfyui.lookahead.core.options import Imports, Settings
 from comfyui.lookahead.core.retries import backoffs, failures
 from comfyui.lookahead.core.timing.pace import Pace
@@ -81,9 +81,7 @@ class Scene(Script):
         self.patches = []
 
     def set_gpus(self, *names):
-        gpus = (
-            make_gpu(name, key=name, model=MODELS.get(name, MODELS["loft"]), accepts_guests=False) for name in names
-        )
+        gpus = (make_gpu(name, key=name, model=MODELS.get(name, MODELS["loft"])) for name in names)
         self.household = Household(tuple(gpus))
         self.machines = {node: make_machine(node) for node in ("den", *map(find_node, names))}
 
@@ -205,7 +203,7 @@ def queue(scene):
 @state
 def queue_on_four_gpus(scene):
     scene.set_gpus("attic", "den/cuda:1", "loft")
-    scene.change_gpu("den/cuda:1", is_local=True)
+    scene.change_gpu("den/cuda:1", is_local=True, uuid="second", accepts_guests=False)
     scene.settle()
     scene.start_queue(7)
 
@@ -279,9 +277,8 @@ def together(scene):
 
 @state
 def together_untested(scene):
-    """attic's direct child has passed its test, but the agent would compute."""
+    """attic's worker has passed its test, but the agent would compute."""
     scene.set_gpus("attic")
-    scene.change_gpu("attic", accepts_guests=True)
     scene.settle()
     scene.configure(route="together")
     scene.tick()
@@ -315,9 +312,15 @@ def switch_off(scene):
 @state
 def distorch_loaders(scene):
     scene.SETTINGS = scene.settings = Settings()
-    scene.candidates = Candidates(("attic",), 1.0)
     scene.begin(scene.prompt(1), "1")
     scene.step_all((1, 2))
+
+
+@state
+def no_worker(scene):
+    scene.set_gpus("attic")
+    scene.change_gpu("attic", accepts_guests=False)
+    scene.settle()
 
 
 @state

@@ -39,11 +39,11 @@ ROWS = {
     "frozen-agent": ["waiting", "unresponsive: How to fix it", "ready: Run on loft"],
     "switch-off": ["idle", "switch_off: Turn on", "switch_off: Turn on"],
     "distorch-loaders": ["waiting", "current", "switch_off: Turn on"],
+    "no-worker": ["idle", "no_worker: Run on attic"],
     "gpu-off": ["idle", "ready: Run on attic", "off: Turn on"],
     "gpu-left-out": ["idle", "left_out", "off: Turn on"],
     "setting-off": ["idle", "setting_off: Turn on", "setting_off: Turn on"],
     "route-here": ["current", "route_here: Choose Automatic", "route_here: Choose Automatic"],
-    "route-offered": ["idle", "ready: Run on attic", "ready: Run on loft"],
     "paused": ["idle", "paused", "paused_automatically"],
     "not-connected": ["idle", "ready: Run on attic", "missing"],
     "other-version": ["idle", "other_protocol: How to fix it", "ready: Run on loft"],
@@ -64,7 +64,9 @@ ROWS = {
     "eight-gpus": ["current", *["queued"] * 6, "unneeded", "unneeded"],
     "long-texts": ["idle", f"failed: {FIX}", "ready"],
 }
-JARGON = re.compile(r"cluster|sampl\w+ ahead|\bjobs?\b|deployment|infeasible|recorded graph|agent|coordinator|rounds")
+JARGON = re.compile(  # "Allow ComfyUI jobs" is the label of a button.
+    r"cluster|sampl\w+ ahead|(?<!Allow ComfyUI )\bjobs?\b|deployment|infeasible|recorded graph|agent|coordinator|rounds"
+)
 
 
 @functools.cache
@@ -116,6 +118,11 @@ class States(unittest.TestCase):
             ("frozen-agent", "distorch on attic does not answer."),
         ):
             self.assertEqual(read_view(name)["rows"][1]["status"]["text"], text)
+
+    def test_a_gpu_without_a_worker_names_the_fix_and_awaits_no_test(self):
+        parts = tab_scenes.play("no-worker")
+        self.assertIn('Press "Install ComfyUI" and "Allow ComfyUI jobs"', parts["view"]["rows"][1]["status"]["hint"])
+        self.assertEqual((parts["screen"]["state"], parts["screen"]["title"]), ("ready", "Your PCs are paired"))
 
     def test_work_has_a_bar_with_the_remaining_time(self):
         for name, index, fraction, label, time_left in (
