@@ -125,8 +125,6 @@ class Reason(enum.Enum):
     NO_JOB = "it gets no job on {gpu}: {cause}"
     NEEDS_LOCAL_DATA = "its job would need data that only ComfyUI can compute"
     CHILD_FAILS = "the child process has failed repeatedly"
-    FILES_UNCONFIRMED = "the cluster has not confirmed that {gpu} used the current model files"
-    FILE_REPLACED = "a model of this prompt was replaced after it was sampled ahead"
 
     # These say why a GPU has no job, in a prompt's record or in the tab.
     SWITCH_OFF = "the switch Use my other GPUs is off"
@@ -181,7 +179,6 @@ class Reason(enum.Enum):
     RESULT_LOST = "its decoded result was lost on its way"
     GPU_UNUSABLE = "{gpu} cannot use its GPU"
     INTERNAL_ERROR = "distorch's scheduler has had an internal error"
-    TEST_OVERDUE = "{gpu} does not finish its test job"
     CHECK_NOT_PREPARED = "The check cannot start: {error}"
     CHECK_FAILED = "The check did not finish: {error}"
     CHECK_OVERDUE = "The check did not finish: the GPU did not answer"

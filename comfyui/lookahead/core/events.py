@@ -80,7 +80,6 @@ class ExclusionsRead(Event):
 
 
 class ChildStatus(NamedTuple):
-    awaits_cluster: bool = False
     output: tuple[str, ...] = ()  # The last lines that it has printed since the end of its latest job.
     cpu_seconds: float | None = None  # It includes its compilers, and is None if it is not known.
     awaits_comfyui: bool = False  # For noise or for a step's rows, which ComfyUI sends only after its own step.
@@ -354,8 +353,7 @@ class GPUChosen(Event):
 class PlacementAsked(Event):
     """Asks which nodes of the running prompt leave ComfyUI. It follows the Decisions above. The reply is Placed."""
 
-    job: Job | None = None  # That of the last Decision, unless it has an obstacle.
-    job_obstacle: str = ""  # A clause on why the driver cannot use that job.
+    job: Job | None = None  # That of the last Decision.
     household: Household | None = None  # The cluster's present GPUs, for Run on and for all GPUs together.
     must_stay: bool = False  # The prompt is cancelled, or another PC might load other weights.
     has_changed_model: bool = False  # A node may have written into a model in ComfyUI's cache.

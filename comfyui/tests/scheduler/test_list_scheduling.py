@@ -11,9 +11,9 @@ from comfyui.lookahead.core.placement.schedule import Assignment, Slot, Underway
 from comfyui.lookahead.core.timing.forecast import Cost, forecast_shared_speedup
 
 
-def make_entry(seconds_on=(), local_seconds=1.0, replay_seconds=0.0, **fields):
+def make_entry(seconds_on=(), local_seconds=1.0, adoption_seconds=0.0, **fields):
     costs = {gpu: Cost(seconds, seconds, seconds) for gpu, seconds in dict(seconds_on).items()}
-    return schedule.Entry(Cost(local_seconds, local_seconds, local_seconds), replay_seconds, costs, **fields)
+    return schedule.Entry(Cost(local_seconds, local_seconds, local_seconds), adoption_seconds, costs, **fields)
 
 
 def assign(queue, first_turn=1.0):
@@ -21,7 +21,7 @@ def assign(queue, first_turn=1.0):
     return schedule.assign(Slot(first_turn), queue, {"attic": Slot(0.0)})
 
 
-def simulate(count, slowdowns, start_delay=0.02, replay_seconds=0.0):
+def simulate(count, slowdowns, start_delay=0.02, adoption_seconds=0.0):
     """Returns when each prompt ends. A job is never cancelled, and ComfyUI always waits for it."""
     seconds_on = {gpu: slowdown + start_delay for gpu, slowdown in slowdowns.items()}
     busy_until = dict.fromkeys(slowdowns, 0.0)
@@ -32,9 +32,9 @@ def simulate(count, slowdowns, start_delay=0.02, replay_seconds=0.0):
 
     def describe(prompt):
         if prompt not in jobs:
-            return make_entry(seconds_on, replay_seconds=replay_seconds)
+            return make_entry(seconds_on, adoption_seconds=adoption_seconds)
         gpu, end = jobs[prompt]
-        return make_entry(replay_seconds=replay_seconds, job=Underway(gpu, max(0.0, end - now), can_stop=False))
+        return make_entry(adoption_seconds=adoption_seconds, job=Underway(gpu, max(0.0, end - now), can_stop=False))
 
     while True:
         first = len(ends) + 1
@@ -49,7 +49,7 @@ def simulate(count, slowdowns, start_delay=0.02, replay_seconds=0.0):
             ends.append(now)
             if len(ends) == count:
                 return ends
-            running_until = max(now, jobs[len(ends)][1]) + replay_seconds if len(ends) in jobs else now + 1
+            running_until = max(now, jobs[len(ends)][1]) + adoption_seconds if len(ends) in jobs else now + 1
 
 
 class Queues(unittest.TestCase):
@@ -68,7 +68,7 @@ class Queues(unittest.TestCase):
             for delay in (0.0, 0.05, 0.1):
                 with self.subTest(slowdown=slowdown, delay=delay):
                     scale = min(1, slowdown)
-                    end = simulate(12, {"attic": slowdown}, delay * scale, replay_seconds=0.04 * scale)[-1]
+                    end = simulate(12, {"attic": slowdown}, delay * scale, adoption_seconds=0.04 * scale)[-1]
                     self.assertGreater(12 / end, 0.85 * (1 + 1 / slowdown))
 
     def test_no_prompt_ends_later_than_without(self):

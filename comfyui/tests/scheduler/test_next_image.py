@@ -27,7 +27,7 @@ class NextImage(Script):
 
     def test_it_is_not_prepared_if_a_replay_saves_no_time(self):
         for _ in range(2):
-            self.state.forecast.record_replay(self.now, plan_of(self.prompt(1)), 6.0)
+            self.state.forecast.record_adoption(self.now, plan_of(self.prompt(1)), 6.0)
         self.expect(1)
         self.assertEqual(self.state.jobs, {})
 

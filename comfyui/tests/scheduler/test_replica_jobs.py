@@ -82,7 +82,7 @@ class Queues(Script):
 
     def test_no_job_if_a_replay_saves_no_time(self):
         for _ in range(2):
-            self.state.forecast.record_replay(self.now, plan(), 3.9)
+            self.state.forecast.record_adoption(self.now, plan(), 3.9)
         self.start(self.prompts(8))
         self.assertEqual(self.list_started(), [])
         self.assertIn("needs as long", self.read_tab()["note"])

@@ -115,10 +115,10 @@ class OneSampler(Case):
         self.assertEqual(verdicts, [False, True])
 
     def test_first_replay_does_not_count(self):
-        self.forecast.record_replay(30.0, self.plan, 30.0)
-        self.assertEqual(self.forecast.replay_seconds(self.plan), 0.0)
-        self.forecast.record_replay(32.0, self.plan, 2.0)
-        self.assertEqual(self.forecast.replay_seconds(self.plan), 2.0)
+        self.forecast.record_adoption(30.0, self.plan, 30.0)
+        self.assertEqual(self.forecast.adoption_seconds(self.plan), 0.0)
+        self.forecast.record_adoption(32.0, self.plan, 2.0)
+        self.assertEqual(self.forecast.adoption_seconds(self.plan), 2.0)
 
     def test_parallel_steps_load_no_model_and_are_timed_in_pairs(self):
         paired = plan(pairs=node("DistorchParallelSteps", model=["model", 0]), sampler=sampler(model=["pairs", 0]))

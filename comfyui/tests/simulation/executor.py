@@ -224,7 +224,7 @@ class Executor:
             if fault == "other key" and job.is_direct and not job.is_guest:
                 world.post(events.RAMNeeded(job.gpu))
             return (yield from self._fall_back("its job cannot be used"))
-        yield from self._sleep(world.household.replay_seconds)
+        yield from self._sleep(world.household.adoption_seconds)
         self._note(has_hits=True)
         return job.gpu, Engine.COMFYUI if job.is_direct else Engine.AGENT
 

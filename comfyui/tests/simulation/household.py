@@ -90,7 +90,7 @@ class Household:
     seed: int = 0  # Of the faults.
     fault_rate: float = 0.0  # The probability of a fault in each child's start, job and prompt. The user also clicks.
     noise: float = 0.0  # The standard deviation of the logarithm of each step's time.
-    replay_seconds: float = 0.0
+    adoption_seconds: float = 0.0
     slow_step_seconds: float = 0.0  # They are added to the second step of a job that has loaded its model.
     max_waiting: float = math.inf  # The client keeps at most so many prompts waiting in ComfyUI.
     forecast_error: float = 1.0  # The coordinator's forecasts are this multiple of the real times, on all GPUs.
@@ -162,7 +162,7 @@ def draw(seed, is_rough=False, variant="default"):
     household = Household(gpus, queues, settings=VARIANTS[variant], seed=seed)
     if is_rough:
         household.noise = draws.uniform(0.02, 0.2)
-        household.replay_seconds = draws.uniform(0.05, 0.6)
+        household.adoption_seconds = draws.uniform(0.05, 0.6)
         household.slow_step_seconds = draws.uniform(0, 5)
         for gpu in gpus[1:]:
             if draws.random() < 0.3:

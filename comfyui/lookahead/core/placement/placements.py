@@ -23,8 +23,6 @@ from .routes import Engine
 
 
 def decide(state: State, running: Running, event: events.PlacementAsked) -> None:
-    if event.job_obstacle:
-        _reject_job(state, running, event.job_obstacle)
     plan = running.item.plan
     if running.item.run_on and not plan.targets and plan.obstacle:
         _report_staying(state, running, plan.obstacle)
@@ -52,18 +50,6 @@ def _choose_kept_files(state: State, plan: Plan, event: events.PlacementAsked) -
         return frozenset()
     upcoming = state.window[: 1 + len(state.household.others)]
     return frozenset(item.plan.files for item in upcoming if item.plan.mode is Mode.OTHER_PCS) - {plan.files}
-
-
-def _reject_job(state: State, running: Running, obstacle: str) -> None:
-    """ComfyUI computes a prompt whose job cannot be used. If it cannot, that prompt gets a split model."""
-    route = running.route
-    if not route.gpu:
-        _report_staying(state, running, obstacle)
-    elif route.engine is Engine.COMFYUI and route.is_needed and not running.restart_obstacle:
-        running.chosen_obstacle = obstacle  # The GPU changes its owner when the prompt is placed.
-        state.notes.report(Reason.AGENT_COMPUTES(cause=obstacle))
-    elif route.engine is Engine.COMFYUI:
-        route_events.give_up(state, running, obstacle)
 
 
 def _report_staying(state: State, running: Running, cause: str) -> None:

@@ -36,7 +36,7 @@ LIMITS = {  # The seconds within which a child must send a message.
     Awaited.READINESS: 300.0,
     Awaited.IMPORT: 120.0,
     Awaited.ACCEPTANCE: 30.0,
-    Awaited.PROGRESS: 1800.0,  # A worker reports nothing during a step of a video. A wait for the cluster counts too.
+    Awaited.PROGRESS: 1800.0,  # A worker reports nothing during a step of a video.
     Awaited.CANCELLATION: 120.0,  # A worker cannot cancel a job while it loads a model.
 }
 # A child that has used this share of a CPU during its limit is slowed by other programs, and gets that time again.
@@ -121,7 +121,7 @@ def find_stalled_agent(state: State) -> str:
 
 def list_stalled_gpus(state: State) -> list[str]:
     """Returns the GPUs for which no prompt would wait any longer."""
-    held = (child.job for child in state.pool.children.values() if child.job and not child.status.awaits_cluster)
+    held = (child.job for child in state.pool.children.values() if child.job)
     awaited = (job for job in held if job.purpose.is_for_prompt or job.purpose is Purpose.ROWS and job.is_done)
     with_job = [job.gpu for job in awaited if has_stalled(state, job, Grace.FIXED)]
     return with_job + _list_stalled_starts(state) + _list_stalled_guest_starts(state)
@@ -175,8 +175,6 @@ def measure_silence(now: float, child: Child, status: ChildStatus) -> None:
     """Records a reading of a child's status. The CPU time of a guest is not known, so its heartbeats count instead."""
     previous = child.status
     child.status = status
-    if child.is_working and status.awaits_cluster:
-        child.silence = Silence(Awaited.PROGRESS, now)
     if (silence := child.silence) is None:
         return
     _advance(now, silence)
@@ -186,7 +184,7 @@ def measure_silence(now: float, child: Child, status: ChildStatus) -> None:
     if child.is_ready and child.job is not None and child.job.is_guest:
         is_active = status.guest_messages is None or status.guest_messages != previous.guest_messages
     else:
-        is_excused = status.awaits_cluster or status.awaits_comfyui or status.cpu_seconds is None
+        is_excused = status.awaits_comfyui or status.cpu_seconds is None
         is_active = is_excused or abs(silence.inactive_cpu_seconds) >= MIN_CPU_SECONDS
     if is_active:
         silence.inactive_seconds = 0.0

@@ -17,13 +17,12 @@ from .. import events
 from ..actions import FailCheck
 from ..gpus import GPU
 from ..queued import Queued
-from ..retries import backoffs, failures, proofs
+from ..retries import backoffs, proofs
 from ..retries.backoffs import Attempt, Scope
 from ..state import State
 from . import jobs
 from .job import Job, Phase, Purpose
 
-READINESS_SECONDS = 300.0  # For a worker to start ComfyUI and run its test.
 CHECK_SECONDS = 3600.0  # For a PC to copy and load a workflow's files, and make one forward.
 
 
@@ -151,11 +150,6 @@ def _find_preload_obstacle(state: State, job: Job) -> str:
 
 
 def _find_readiness_obstacle(state: State, job: Job) -> str:
-    if state.now - job.pace.start > READINESS_SECONDS and state.pool.awaits_cluster(job):
-        late = failures.Failure("compute", Reason.TEST_OVERDUE(gpu=job.gpu), "")
-        state.count_failure(backoffs.identify_work(proofs.PLAN, job.gpu), late)
-        state.backoffs.count(Scope(Attempt.READINESS, job.gpu, job.subject), late.summary)
-        return late.summary
     if not state.is_comfyui_idle:
         return "a prompt needs the child"
     return "" if any(identify(state, gpu) == job.subject for gpu in list_gpus(state)) else "its GPU has left"

@@ -207,10 +207,6 @@ class Pool:
     def find_holder(self, job_id: int) -> Child | None:
         return next((child for child in self.children.values() if child.job and child.job.id == job_id), None)
 
-    def awaits_cluster(self, job: Job) -> bool:
-        child = self.find_holder(job.id)
-        return child is not None and child.status.awaits_cluster
-
     # The following methods start and end children.
 
     def kill_hanging(self, now: float, child: Child) -> Loss:
