@@ -15,7 +15,7 @@ from prompts import CATALOG, prompt, sampler, unchanged
 from simulation.household import VARIANTS
 
 from comfyui.lookahead.core import actions, events
-from comfyui.lookahead.core.gpus import GPU, Candidates, Household, Identity
+from comfyui.lookahead.core.gpus import GPU, Household, Identity
 from comfyui.lookahead.core.options import Settings
 from comfyui.lookahead.core.placement.origins import StoredOrigins
 from comfyui.lookahead.core.queued import Held
@@ -28,11 +28,8 @@ from comfyui.lookahead.core.workers.job import Purpose
 from comfyui.lookahead.driver.planning.plans import Entry, Plans
 from comfyui.lookahead.view import overview
 
-# A new setup has SWITCH_ON: the route Automatic, with direct jobs. A test of other settings names them in SETTINGS.
+# A new setup has SWITCH_ON: the route Automatic, with workers. A test of other settings names them in SETTINGS.
 SWITCH_ON = VARIANTS["default"]
-WITH_AGENTS = VARIANTS["agent"]
-AS_BEFORE = VARIANTS["as-before"]
-AS_BEFORE_WITH_AGENTS = VARIANTS["as-before-agent"]
 SWITCH_OFF = Settings()
 STEPS = (1, 2, 3, 4)
 KERNEL_ERROR = Failure("compute", "attic failed while computing", "NotImplementedError: 'sdpa'")
@@ -43,6 +40,9 @@ def make_gpu(name="attic", driver="580.1", version="0.2", **fields):
     """Returns a GPU whose PC accepts guest children, unless it is in ComfyUI's PC."""
     fields.setdefault("accepts_guests", not fields.get("is_local"))
     return GPU(name, Identity(name, "RTX 3060", driver, version), excludes=("den",), **fields)
+
+
+SECOND_GPU = make_gpu(is_local=True, uuid="second", device="cuda:1")  # It has a direct child instead of a guest.
 
 
 def make_household(*names):
@@ -59,18 +59,17 @@ class KnownPlans(Plans):
 
 
 class Script(unittest.TestCase):
-    """ComfyUI runs on den, and attic has one GPU. With distorch's loaders, each has a replica with forwards of 1 s."""
+    """ComfyUI runs on den, and attic has one GPU."""
 
     SETTINGS = SWITCH_ON
+    GPU = make_gpu()
     PASSES_READINESS = True  # Each readiness job succeeds at once.
     estimates = Estimates()  # The coordinator's answer, or None if it gives none.
 
     def setUp(self):
         self.now = 0.0
         self.settings = self.SETTINGS
-        self.household = make_household("attic")
-        self.candidates = Candidates(("den",), 1.0, {"attic": 1.0}, {}, 1, 1)
-        self.candidates_by_models = {}
+        self.household = Household((self.GPU,))
         self.queue = []
         self.guess = None
         self.facts = {}  # The fields of each Tick.
@@ -82,7 +81,7 @@ class Script(unittest.TestCase):
         self.actions = []  # All that the core has returned.
         self.scheduler = Scheduler()
         self.state = self.scheduler.state
-        self.plans = KnownPlans(self.state.switch.is_shared)
+        self.plans = KnownPlans()
         self.scheduler.step(self.now, events.OriginsRead(StoredOrigins("salt", {})))
 
     # The following methods stand for the driver.
@@ -127,7 +126,7 @@ class Script(unittest.TestCase):
                 return reply
             self.now += 0.1
 
-    def find_item(self, entry, is_shared=None):
+    def find_item(self, entry, is_shared=False):
         return self.plans.find(entry, self.state.plan_rules, is_shared)
 
     def read_queue(self):
@@ -141,9 +140,7 @@ class Script(unittest.TestCase):
         self.post(events.QueueRead(state.revision, prompts, len(self.queue), taken, guess, latest))
 
     def read_cluster(self):
-        demands = self.state.describe_demands()
-        candidates = {models: self.candidates_by_models.get(models, self.candidates) for models in demands}
-        self.post(events.ClusterRead(self.household, candidates, demands))
+        self.post(events.ClusterRead(self.household))
 
     def tick(self):
         """Plans as often as the core asks for that. Returns the seconds until its next regular tick."""
@@ -202,18 +199,18 @@ class Script(unittest.TestCase):
         return item
 
     def begin(self, nodes, prompt_id="0", pending=()):
-        """Runs a prompt until its sampler, except for the pending nodes. Returns the job that it replays, or None."""
+        """Runs a prompt until its sampler, except for the pending nodes. Returns the job that it uses, or None."""
         plan = self.take_prompt(nodes, prompt_id).plan
         while (decision := self.ask(events.TurnReached(), actions.Decision)).choice is actions.Choice.WAIT:
             self.now += 0.25
         job = decision.job
-        self.post(events.TurnPlaced(job, job.gpu if job and plan.moves else "", is_delegated=job is not None))
+        self.post(events.TurnPlaced(job, is_delegated=job is not None))
         computed = plan.shareable.keys() - plan.sampled - set(pending)
         self.post(events.OutputsHeld({plan.digests[node]: Held([], None) for node in computed}))
         return job
 
     def begin_next(self, **end_fields):
-        """Ends the running prompt, and begins the first queued one. Returns the job that it replays, or None."""
+        """Ends the running prompt, and begins the first queued one. Returns the job that it uses, or None."""
         self.end(**end_fields)
         entry = self.queue.pop(0)
         job = self.begin(entry.prompt, entry.id)

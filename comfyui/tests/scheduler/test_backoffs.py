@@ -3,7 +3,7 @@
 
 """Failed work is tried again by itself, and at once after Try again."""
 
-from scripted import KERNEL_ERROR, WITH_AGENTS, Script, make_household
+from scripted import KERNEL_ERROR, Script, make_household
 
 from comfyui.lookahead.core import events
 from comfyui.lookahead.core.retries import backoffs
@@ -41,20 +41,18 @@ class TryAgain(Script):
             self.assertIsNotNone(self.job)
 
 
-class Agents(Script):
-    SETTINGS = WITH_AGENTS
-
+class Workflows(Script):
     def test_a_workflow_that_always_fails_gets_one_more_job_after_an_hour(self):
         self.tick()
         self.make_ready()
         self.fail_queues(KERNEL_ERROR, 4)
         self.now += backoffs.HOUR
         self.fail_queues(KERNEL_ERROR, 4)
-        self.assertEqual(len(self.list_sent()), 3 + 1)
+        self.assertEqual(len(self.list_sent()), 1 + 1)
 
 
 class Guests(Script):
-    def test_crashes_between_finished_jobs_never_change_the_backend(self):
+    def test_crashes_between_finished_jobs_begin_no_backoff(self):
         self.start(self.prompts(20))
         for _ in range(4):
             self.end_job(KILLED)
@@ -63,11 +61,11 @@ class Guests(Script):
             self.end_job()
         self.assertEqual({job.is_guest for job in self.list_sent()}, {True})
 
-    def test_a_failed_start_beside_a_working_child_repeats_the_readiness_job_once(self):
+    def test_a_failed_start_of_the_child_for_its_data_repeats_the_readiness_job_once(self):
         self.tick()
         self.make_ready()
-        second = self.state.pool.start(self.now, "a test needs it")
-        self.report(events.ChildExited(second.id, -11))
+        self.state.pool.start_process(self.now, child := self.state.pool.find_own("attic"), "a test needs it")
+        self.report(events.ChildExited(child.id, -11))
         self.wait(10)
         self.assertEqual(len(self.list_sent(Purpose.READINESS)), 2)
 
@@ -87,6 +85,4 @@ class DirectChildren(SecondGPU):
             for child in self.state.pool.list_direct():
                 minutes.append(minute)
                 self.post(events.ChildExited(child.id, -11))
-            for child in self.state.pool.list_relaying():
-                self.post(events.ChildReady(child.id))
         self.assertEqual(minutes, [0, 1, 2, 12, 32])

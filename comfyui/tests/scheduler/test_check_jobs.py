@@ -8,7 +8,7 @@ import os
 import tempfile
 from unittest import mock
 
-from scripted import SWITCH_ON, WITH_AGENTS, Script, make_gpu, node_error
+from scripted import SECOND_GPU, Script, make_gpu, node_error
 
 from comfyui.checking import automatic, model_changes, status, verdict
 from comfyui.lookahead.core import actions, events
@@ -21,11 +21,11 @@ from comfyui.lookahead.view import health
 
 
 class WithChecker(Script):
-    GPU = make_gpu()
+    GPU = SECOND_GPU
 
     def setUp(self):
         super().setUp()
-        self.household = Household((self.GPU,))
+        self.enterContext(mock.patch.object(Preparer, "_find_direct_obstacle", return_value=""))
         folder = self.enterContext(tempfile.TemporaryDirectory())
         self.enterContext(mock.patch.dict(os.environ, DISTORCH_TEST_USER=folder))
         self.enterContext(mock.patch.object(files, "read_revisions", return_value={}))
@@ -53,7 +53,7 @@ class WithChecker(Script):
     def carry_out(self, action):
         super().carry_out(action)
         if isinstance(action, actions.FailCheck):
-            self.effects._request(action)
+            self.checker.note_failure(action.subject, action.note)
 
     def offer(self, setup="plain", other_cause="", has_rounded_guidance=False):
         """Does what capture.py does during a sampler, and returns whether its forward was kept."""
@@ -73,8 +73,10 @@ class WithChecker(Script):
 
     def answer(self, error, other_cause=""):
         self.send_answer(error, other_cause)
-        self.assertEqual(self.list_cancelled(), [], "the child must be able to end its run on the cluster")
-        self.end_job()
+        if self.describe()["state"] != "excluded":
+            self.assertEqual(self.list_cancelled(), [], "a check with a result ends by itself")
+        if self.job is not None:
+            self.end_job()
 
     def describe(self):
         return self.checker.describe(self.household, True)[0]
@@ -85,20 +87,17 @@ class WithChecker(Script):
 
 
 class Checks(WithChecker):
-    SETTINGS = WITH_AGENTS
-
     def test_file_is_checked_once_for_each_revision_and_driver(self):
         self.assertEqual(self.read(), ("unchecked", 0))
         self.offer()
         request = self.effects.jobs[self.job.id].request
-        self.assertEqual(request["prompt"]["model"]["inputs"]["excludes"], "den")
         self.assertEqual(request["targets"], [automatic.REPEAT_ID])
         self.answer(0.01)
         self.assertEqual((self.offer("with a LoRA"), self.read()), (False, ("checked", 1)))
         self.stamp.return_value = {"path": (1, 3)}
         self.assertEqual((self.offer(), self.read()), (True, ("unchecked", 2)))
         self.answer(0.01)
-        self.household = Household((make_gpu(driver="590.1"),))
+        self.household = Household((dataclasses.replace(self.GPU, identity=self.GPU.identity._replace(driver="590.1")),))
         self.tick()
         self.assertEqual(self.read(), ("unchecked", 3))
 
@@ -120,7 +119,7 @@ class Checks(WithChecker):
             self.assertEqual((self.offer(str(count)), self.read()), (False, ("unchecked", count)))
             self.assertIn(f"but {here}{there}{code} may be", self.describe()["lines"][0])
 
-    def test_an_agents_limit_follows_from_rounding(self):
+    def test_an_unequal_gpus_limit_follows_from_rounding(self):
         for revision, (error, state) in enumerate(((0.06, "checked"), (0.07, "excluded"))):
             self.stamp.return_value = {"path": (1, revision)}
             self.offer()
@@ -152,7 +151,7 @@ class Checks(WithChecker):
         self.tick()
         self.assertEqual((self.read(), self.list_started()), (("used anyway", 1), ["1"]))
 
-    def test_excluded_gpus_finished_job_is_not_replayed(self):
+    def test_excluded_gpus_finished_job_is_not_used(self):
         self.start(self.prompts(1))
         self.step(there=True)
         self.end_job()
@@ -162,12 +161,7 @@ class Checks(WithChecker):
 
 
 class EqualGPU(WithChecker):
-    SETTINGS = SWITCH_ON
     GPU = make_gpu("den/cuda:1", is_local=True, equals_own=True, uuid="second", direct_obstacle="")
-
-    def setUp(self):
-        self.enterContext(mock.patch.object(Preparer, "_find_direct_obstacle", return_value=""))
-        super().setUp()
 
     def test_rounding_passes(self):
         self.offer()
@@ -218,12 +212,7 @@ class EqualGPU(WithChecker):
 
 
 class UnequalGPU(WithChecker):
-    SETTINGS = SWITCH_ON
     GPU = dataclasses.replace(EqualGPU.GPU, equals_own=False)
-
-    def setUp(self):
-        self.enterContext(mock.patch.object(Preparer, "_find_direct_obstacle", return_value=""))
-        super().setUp()
 
     def test_an_error_of_7_percent_fails(self):
         self.offer()

@@ -80,7 +80,7 @@ class Exceptions(unittest.TestCase):
                 break_events(world, lambda event, kind=kind: isinstance(event, kind))
                 seconds = world.run_queue(household.make_queue("p", [household.Model("model")] * 2))
                 self.assertLess(
-                    seconds, 60 + (stalls.DIRECT_LIMITS[Awaited.CANCELLATION] if kind is events.JobEnded else 0)
+                    seconds, 60 + (stalls.LIMITS[Awaited.CANCELLATION] if kind is events.JobEnded else 0)
                 )
                 self.assertIn("internal error", " ".join(getattr(action, "text", "") for action in world.actions))
 

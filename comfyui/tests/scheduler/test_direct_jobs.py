@@ -35,7 +35,7 @@ class SecondGPU(Script):
         super().setUp()
         self.household = Household((SECOND,))
 
-    def replayed_prompt(self, seed):
+    def refused_prompt(self, seed):
         return self.prompt(seed, **UNKNOWN_NODE, sampler=sampler(seed=seed, model=["stack", 0]))
 
     def list_children(self):
@@ -71,7 +71,6 @@ class LowRAM(SecondGPU):
         self.assertEqual(self.list_children(), ["second"])
         self.start(self.prompts(3, first_seed=3))
         self.assertEqual(self.list_children(), ["second"] * 2)
-        self.assertTrue(self.job.is_direct)
 
     def test_the_first_prompt_of_a_queue_keeps_it(self):
         self.begin(self.prompt(1))
@@ -107,24 +106,21 @@ class Jobs(SecondGPU):
     def test_a_job_has_the_users_loaders(self):
         self.start(self.prompts(3))
         self.assertEqual(self.list_children(), ["second"])
-        self.assertTrue(self.job.is_direct)
         self.assertEqual(self.job.cut.prompt["model"], self.prompt(1)["model"])
         self.assertEqual(self.read_engine(), "It computes with ComfyUI's own code.")
 
-    def test_it_needs_no_memory_on_comfyuis_gpu_but_shares_its_pinned_ram(self):
-        self.facts["is_gpu_full"] = True
+    def test_it_shares_comfyuis_pinned_ram(self):
         self.start(self.prompts(3))
         self.tick()
-        reserve = self.list_actions(actions.ReserveMemory)[-1]
-        self.assertEqual((reserve.starting_children, reserve.children, reserve.direct_children), (0, 0, 1))
+        self.assertEqual(self.list_actions(actions.SharePinnedRAM), [actions.SharePinnedRAM(1)])
         self.assertEqual(self.list_actions(actions.SendJob)[-1].direct_children, 1)
 
-    def test_both_kinds_of_children_work_side_by_side(self):
+    def test_a_gpu_without_a_worker_beside_it_gets_no_job(self):
         self.household = Household((make_gpu("attic", accepts_guests=False), SECOND))
         self.start(self.prompts(6))
         self.tick()
         self.make_ready()
-        self.assertEqual({job.gpu: job.is_direct for job in self.list_sent()}, {"attic": False, NAME: True})
+        self.assertEqual({action.job.gpu for action in self.list_actions(actions.PrepareJob)}, {NAME})
 
     def test_a_long_step_is_no_hang(self):
         self.start(self.prompts(3))
@@ -154,45 +150,30 @@ class Ownership(SecondGPU):
         self.assertEqual((len(self.list_actions(actions.UnloadChild)), self.list_actions(actions.StopChild)), (1, []))
         self.assertIs(self.state.pool.find_worker(NAME).stage, Stage.STANDBY)
 
-    def test_the_agent_gets_a_workflow_that_needs_a_replay(self):
+    def test_a_workflow_that_the_child_refuses_gets_no_job_and_leaves_it_its_models(self):
         self.warm_up()
-        self.enqueue(map(self.replayed_prompt, (1, 2, 3)))
-        self.begin(self.replayed_prompt(0))
+        self.enqueue(map(self.refused_prompt, (1, 2, 3)))
+        self.begin(self.refused_prompt(0))
         self.tick()
         self.make_ready()
-        self.assert_released()
-        self.assertEqual(self.list_children(), ["second", ""])
-        self.assertFalse(self.job.is_direct)
-        self.assertIn("because of node detailer (OtherDetailer)", self.read_engine())
+        self.assertEqual((len(self.list_sent()), self.list_actions(actions.UnloadChild)), (1, []))
+        self.assertIn("node detailer (OtherDetailer)", self.read_engine())
+        self.assertIn("node detailer (OtherDetailer)", self.read_tab()["note"])
 
     def test_a_mixed_queue_does_not_restart_the_child_for_each_prompt(self):
         self.warm_up()
-        self.enqueue((self.prompt if seed % 2 else self.replayed_prompt)(seed) for seed in range(1, 11))
+        self.enqueue((self.prompt if seed % 2 else self.refused_prompt)(seed) for seed in range(1, 11))
         self.begin(self.prompt(0))
         self.tick()
         for _ in range(4):
             self.step(there=True)
             self.end_job()
         self.assertEqual(self.list_children(), ["second"])
-        self.assertEqual({job.plan.replay_obstacle for job in self.list_sent()}, {""})
+        self.assertEqual({job.plan.direct_obstacle for job in self.list_sent()}, {""})
 
-    def test_single_prompts_of_two_workflows_restart_no_child(self):
+    def test_a_split_model_takes_its_gpu_back(self):
         self.warm_up()
-        for seed in range(4):
-            self.begin((self.prompt if seed % 2 else self.replayed_prompt)(seed))
-            self.step()
-            self.end()
-            self.wait(30)
-        self.assertEqual(self.list_children(), ["second"])
-        self.begin(self.replayed_prompt(9))
-        self.end()
-        self.tick()
-        self.wait(ownership.SETTLE_SECONDS)
-        self.assertEqual(self.list_children(), ["second", ""])
-
-    def test_a_replay_takes_its_gpu_back(self):
-        self.warm_up()
-        self.take_prompt(self.replayed_prompt(1))
+        self.take_prompt(self.refused_prompt(1))
         self.post(events.TurnPlaced(None, NAME, is_delegated=True))
         self.assert_released()
 
@@ -205,28 +186,6 @@ class Ownership(SecondGPU):
         self.assertIs(self.ask(events.GPUsAwaited(), actions.Decision).choice, actions.Choice.WAIT)
         self.end_job()
         self.assert_released()
-
-    def test_a_cancelled_load_does_not_end_the_child_and_the_agents_jobs_wait_for_it(self):
-        self.run_alone(model=node("UNETLoader", unet_name="other.safetensors", weight_dtype="default"))
-        load = self.job
-        self.report(events.JobActive(load.id))
-        self.enqueue(map(self.replayed_prompt, (1, 2, 3)))
-        self.begin(self.replayed_prompt(0))
-        self.tick()
-        self.make_ready()
-        self.stay_awake(300)
-        self.assertEqual((self.list_cancelled(), self.list_sent()), ([load], [load]))
-        self.end_job()
-        self.assert_released()
-        self.assertFalse(self.job.is_direct)
-
-    def test_a_child_on_standby_yields_its_ram_to_the_agents_jobs(self):
-        self.warm_up()
-        self.facts["ram_shortage"] = NO_RAM
-        self.enqueue(map(self.replayed_prompt, (1, 2, 3)))
-        self.begin(self.replayed_prompt(0))
-        self.tick()
-        self.assert_freed()
 
     def test_a_prompt_with_distorchs_loaders_gets_the_gpu_before_it_runs(self):
         self.run_alone()
@@ -246,60 +205,50 @@ class Ownership(SecondGPU):
         self.tick()
         self.assert_freed()
 
-    def test_a_setting_leaves_it_to_the_agent(self):
+    def test_a_setting_keeps_it_from_starting(self):
         self.configure(allows_direct_jobs=False)
         self.start(self.prompts(3))
-        self.assertEqual(self.list_children(), [""])
-
-    def test_a_new_owner_prepares_for_the_next_queue(self):
-        self.warm_up()
-        self.configure(allows_direct_jobs=False)
-        self.tick()
-        self.make_ready()
-        self.assertEqual((self.job.purpose, self.job.is_direct), (Purpose.WARM_UP, False))
+        self.assertEqual((self.list_children(), self.list_sent()), ([], []))
 
     def test_only_a_prompt_evicts_the_agents_model(self):
         self.household = Household((dataclasses.replace(SECOND, free_bytes=1),))
         self.tick()
-        self.assertEqual((self.list_children(), self.list_actions(actions.FreeGPU)), ([""], []))
+        self.assertEqual((self.list_children(), self.list_actions(actions.FreeGPU)), ([], []))
+        self.assertFalse(self.read_tab()["readiness"]["pcs"][0]["is_starting"])
         self.start(self.prompts(3))
         self.assertEqual(self.list_children()[-1], "second")
         self.assertEqual([action.gpu for action in self.list_actions(actions.FreeGPU)], [NAME])
 
 
 class Refusals(SecondGPU):
-    def assert_agent_takes_over(self, reason):
+    def assert_no_worker(self, reason):
         self.tick()
         self.make_ready()
-        self.assertFalse(self.job.is_direct)
+        self.assertIsNone(self.job)
         self.assertIn(reason, self.read_engine())
-        self.assertEqual(self.read_tab()["failures"], [])
+        self.assertIn(reason, self.read_tab()["note"])
 
     def test_a_job_that_needs_a_compiler(self):
         self.start(self.prompts(3))
-        item = self.job.item
         self.end_job(COMPILER)
-        self.assert_agent_takes_over("start the program gcc")
-        self.assertIs(self.job.item, item)
+        self.assert_no_worker("start the program gcc")
 
     def test_another_size_is_not_tried_again(self):
         self.run_alone()
         self.end_job(COMPILER)
         self.start([self.prompt(seed, sampler=sampler(seed=seed, steps=9)) for seed in (1, 2, 3)])
-        self.assertEqual(self.list_children(), ["second", ""])
+        self.assertEqual(len(self.list_sent()), 1)
 
     def test_a_lack_of_memory_is_retried_after_ten_minutes_and_then_later(self):
         for is_retried in (True, False):
             self.run_alone()
             self.end_job(Failure("child_memory", "it ran out of memory", ""))
-            self.make_ready()
-            self.end_job()
             self.now += 600
             self.begin(self.prompt(1))
             self.tick()
             self.assertEqual("out of memory" not in self.read_engine(), is_retried)
             self.end()
-            self.wait(ownership.SETTLE_SECONDS)
+            self.tick()
 
     def test_a_sampling_stays_usable_if_its_decoder_fails(self):
         self.start(self.prompts(3))
@@ -311,14 +260,13 @@ class Refusals(SecondGPU):
         self.start(self.prompts(3))
         for _ in range(3):
             self.make_ready()
-            self.assertTrue(self.job.is_direct)
             self.report(events.ChildExited(self.child, -11))
-        self.assert_agent_takes_over("crashes")
+        self.assert_no_worker("crashes")
 
     def test_a_job_that_cannot_be_prepared(self):
-        self.refusals = [{"error": "a model of the cluster stays on that GPU", "needs_agent": True}]
+        self.refusals = [{"error": "a model of the cluster stays on that GPU", "is_refused": True}]
         self.start(self.prompts(3))
-        self.assert_agent_takes_over("stays on that GPU")
+        self.assert_no_worker("stays on that GPU")
 
     def test_a_child_that_opens_another_gpu_twice(self):
         self.enqueue(self.prompts(3))
@@ -326,11 +274,9 @@ class Refusals(SecondGPU):
         self.tick()
         for _ in range(2):
             self.report(events.ChildStartFailed(self.child, Failure("gpu", "it cannot open it", "it has opened first")))
-        self.assert_agent_takes_over("it has opened first")
-        self.assertEqual(self.list_children(), ["second", "second", ""])
-        self.assertEqual(
-            [start.lowers_integrity for start in self.list_actions(actions.StartChild)], [True, False, True]
-        )
+        self.assert_no_worker("it has opened first")
+        self.assertEqual(self.list_children(), ["second", "second"])
+        self.assertEqual([start.lowers_integrity for start in self.list_actions(actions.StartChild)], [True, False])
 
     def test_a_failed_data_node_becomes_an_input_of_the_childs_jobs(self):
         words = {"words": node("OtherWildcards"), "text": node("CLIPTextEncode", clip=["clip", 0], text=["words", 0])}
@@ -338,23 +284,13 @@ class Refusals(SecondGPU):
         self.end_job(Failure("node", "OtherWildcards failed", ""), "words")
         outputs = {self.state.window[0].plan.digests["words"]: Held([["a circle"]], frozenset({0}))}
         self.report(events.OutputsHeld(outputs))
-        self.assertEqual((self.list_children(), self.job.is_direct, self.job.cut.sent), (["second"], True, ["words"]))
-
-    def test_the_agent_computes_a_video_whose_data_comes_from_a_web_service(self):
-        def rejects(length):
-            latent = node("VAEEncode", width=832, height=480, length=length, extra=["service", 0])
-            nodes = {"service": node("Service"), "latent": latent, "sampler": sampler(latent_image=["latent", 0])}
-            plan = self.find_item(Entry(0, str(length), self.prompt(length, **nodes), {}, ["save"])).plan
-            return not self.state.is_direct(plan, NAME)
-
-        self.start([self.prompt(1)])
-        self.assertEqual([rejects(81), rejects(1)], [True, False])
+        self.assertEqual((self.list_children(), self.job.cut.sent), (["second"], ["words"]))
 
     def test_try_again_returns_to_a_direct_child(self):
         self.run_alone()
         self.end_job(COMPILER)
         self.report(events.RetryRequested())
-        self.assertEqual(self.list_children()[-1], "second")
+        self.assertEqual(len(self.list_sent()), 2)
 
 
 class Guests(Script):
@@ -367,13 +303,12 @@ class Guests(Script):
     def read_gpu(self):
         return self.read_tab()["gpus"][0]
 
-    def test_its_child_on_this_pc_serves_both_owners(self):
+    def test_a_failed_workflow_returns_to_comfyui(self):
         self.start(self.prompts(3))
         self.assertTrue(self.job.is_guest)
         self.end_job(COMPILER)
-        self.assertFalse(self.job.is_direct)
-        self.assertEqual([action.gpu_uuid for action in self.list_actions(actions.StartChild)], [""])
-        self.assertEqual(self.list_actions(actions.CloseGuest), [actions.CloseGuest("attic")])
+        self.assertEqual((self.job, self.list_actions(actions.StartChild)), (None, []))
+        self.assertIsNone(self.begin_next())
         self.assertTrue(self.read_gpu()["can_retry"])
 
     def deliver_during_next_job(self):
@@ -420,26 +355,21 @@ class Guests(Script):
         plan = self.job.plan
         self.end_job(Failure("ram", "that PC is short of RAM", ""), "")
         self.assertEqual([job.is_guest for job in self.list_sent()].count(True), 1)
-        self.assertEqual((self.state.is_direct(plan, "attic"), self.state.is_direct(None, "attic")), (False, True))
+        self.assertEqual((self.state.has_worker(plan, "attic"), self.state.has_worker(None, "attic")), (False, True))
         self.stay_awake(601)
-        self.assertTrue(self.state.is_direct(plan, "attic"))
+        self.assertTrue(self.state.has_worker(plan, "attic"))
 
     def test_a_pc_that_is_short_of_ram_is_asked_again_after_ten_minutes(self):
         self.run_alone()
         self.report(events.GuestRefused("attic", "that PC is short of RAM", lacks_ram=True))
-        self.assertIn("short of RAM", self.state.explain_agent(None, "attic"))
+        self.assertIn("short of RAM", self.state.explain_no_worker(None, "attic"))
         self.stay_awake(601)
-        self.assertTrue(self.state.is_direct(None, "attic"))
+        self.assertTrue(self.state.has_worker(None, "attic"))
 
-    def test_a_pause_is_no_reason_for_the_agent(self):
+    def test_a_pause_begins_no_backoff(self):
         self.start(self.prompts(3))
         self.end_job(Failure("paused", "that PC is paused", ""))
         self.assertEqual(self.read_gpu()["engine"], "comfyui")
-
-    def test_a_missing_key_there_does_not_make_the_workflow_a_replay(self):
-        self.start(self.prompts(3))
-        self.end_job(Failure("node", "node sampler (KSampler) cannot be compared with ComfyUI's", ""))
-        self.assertEqual((self.job.is_direct, self.job.replay_reason), (False, ""))
 
     def test_another_comfyui_is_tried_again_when_its_pc_returns(self):
         self.warm_up()
@@ -491,14 +421,22 @@ class RunOn(SecondGPU):
 
     def test_the_agent_repeats_the_images_that_it_has_made(self):
         self.warm_up()
-        self.assertIs(self.choose(self.replayed_prompt(1)), actions.Choice.COMPUTE)
+        self.assertIs(self.choose(self.refused_prompt(1)), actions.Choice.COMPUTE)
         self.assertIs(self.state.pool.find_worker(NAME).stage, Stage.STANDBY)
 
-    def test_the_agent_follows_a_failed_job(self):
+    def test_comfyui_computes_after_a_failed_job_and_the_next_prompt_gets_a_split_model(self):
         self.warm_up()
         self.choose()
         self.end_job(COMPILER)
         self.assertIs(self.ask_again(), actions.Choice.COMPUTE)
+        question = events.PlacementAsked(household=self.household)
+        placed = self.ask(question, actions.Placed)
+        self.assertIsNone(placed.placement)
+        self.assertRegex(placed.route.warning, "may differ .* start the program gcc")
+        self.end()
+        self.assertIs(self.choose(self.prompt(2)), actions.Choice.COMPUTE)
+        placement = self.ask(question, actions.Placed).placement
+        self.assertEqual((placement.gpu, placement.keeps_loaders), (NAME, False))
 
     def test_it_does_not_wait_for_a_child_that_cannot_start(self):
         self.facts["ram_shortage"] = NO_RAM

@@ -40,7 +40,7 @@ class DirectOnly(Script):
     def test_only_this_pcs_direct_child_gets_jobs(self):
         self.run_queue()
         jobs = self.list_prompt_jobs()
-        self.assertEqual({(job.gpu, job.is_direct) for job in jobs}, {(NAME, True)})
+        self.assertEqual({job.gpu for job in jobs}, {NAME})
         self.assertEqual(jobs[0].cut.prompt["model"], LOADER)
         texts = {gpu["name"]: gpu["engine_text"] for gpu in self.read_tab()["gpus"]}
         self.assertIn("needs ComfyUI's own code", texts["attic"])
@@ -61,19 +61,12 @@ class DirectOnly(Script):
         self.begin(self.prompt(1))
         self.assertRegex(self.chosen.route.warning, "^you chose attic, but")
 
-    def test_a_failure_before_the_sampler_refuses_no_encoder(self):
-        self.household = Household((SECOND,))
-        self.run_queue()
-        job = self.job
-        job.failed_node = job.plan.list_conditionings()[0]
-        self.assertFalse(self.state.switch.keep_refused_encoders(job))
-
-    def test_the_agent_never_takes_over(self):
+    def test_a_failed_job_is_not_repeated(self):
         self.household = Household((SECOND,))
         self.run_queue()
         self.report(events.JobEnded(self.job.id, Failure("memory", "it ran out of memory", "")))
         self.run_queue()
-        self.assertEqual([job.is_direct for job in self.list_prompt_jobs()], [True])
+        self.assertEqual(len(self.list_prompt_jobs()), 1)
 
     def test_a_choice_that_needs_the_agent_gets_a_warning(self):
         self.tick()

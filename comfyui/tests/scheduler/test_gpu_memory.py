@@ -1,9 +1,9 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The core's decisions about the memory of other GPUs and of their PCs."""
+"""The core's decisions about the memory of other GPUs."""
 
-from scripted import WITH_AGENTS, Script, make_gpu
+from scripted import Script, make_gpu
 
 from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.gpus import Household
@@ -11,13 +11,9 @@ from comfyui.lookahead.core.retries import backoffs, failures
 
 
 class Memory(Script):
-    SETTINGS = WITH_AGENTS
-
     def setUp(self):
         super().setUp()
         self.household = Household((make_gpu(device="cuda:0"),))
-        self.tick()
-        self.post(events.ChildReady(self.child))
         self.tick()
         self.enqueue(self.prompts(8))
         self.begin(self.prompt(0))
@@ -32,24 +28,6 @@ class Memory(Script):
         self.tick()
         self.wait(60)
         self.assertEqual([action.gpu for action in self.list_actions(actions.FreeGPU)], ["attic/cuda:0"])
-
-    def test_gpu_whose_pc_lacked_ram_is_tried_again_after_a_minute(self):
-        for _ in range(3):
-            self.post(events.JobEnded(self.job.id, failures.Failure(failures.RAM, "attic has too little RAM", "")))
-            self.wait(10)
-        self.assertEqual(self.state.list_active_jobs(), [])
-        (shown,) = self.read_tab()["failures"]
-        self.assertTrue(shown["is_stopped"])
-        self.assertNotIn("hour", shown["fix"])
-        self.wait(backoffs.MINUTE)
-        self.assertEqual([job.gpu for job in self.state.list_active_jobs()], ["attic"])
-
-    def test_one_failed_load_does_not_stop_a_gpu_although_several_jobs_get_its_error(self):
-        failure = failures.Failure("load", "attic could not load the model", "other programs hold 12 GB")
-        for _ in range(3):
-            self.post(events.JobEnded(self.job.id, failure))
-            self.wait(5)
-        self.assertEqual([job.gpu for job in self.state.list_active_jobs()], ["attic"])
 
     def test_free_waits_for_the_end_of_a_queue_that_needs_the_models(self):
         job = self.job

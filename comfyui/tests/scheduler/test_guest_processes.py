@@ -30,17 +30,17 @@ class GuestProcesses(Script):
         return len(self.list_actions(actions.StartChild))
 
     def test_guests_pass_their_test_and_take_a_queue_without_any_memory_of_this_pc(self):
-        self.facts.update(ram_shortage=NO_RAM, is_gpu_full=True)
+        self.facts.update(ram_shortage=NO_RAM)
         self.household = make_household("annex", "attic")
         self.tick()
         self.assertEqual(sorted(job.gpu for job in self.list_sent(Purpose.READINESS)), ["annex", "attic"])
         self.begin_queue(self.prompts(8))
         self.assertEqual(sorted(job.gpu for job in self.list_sent()), ["annex", "attic"])
-        self.assertEqual((self.count_starts(), self.state.reserve.children, self.state.shortage), (0, 0, ""))
+        self.assertEqual((self.count_starts(), self.state.shortage), (0, ""))
 
     def test_a_job_with_a_data_node_waits_for_one_process_that_later_jobs_use(self):
         self.begin_queue([self.with_pack_text(seed) for seed in range(1, 9)])
-        self.assertEqual((self.count_starts(), self.list_sent(), self.state.reserve.children), (1, [], 1))
+        self.assertEqual((self.count_starts(), self.list_sent()), (1, []))
         self.make_ready()
         self.step(here=False, there=True)
         self.end_job()
@@ -79,19 +79,3 @@ class GuestProcesses(Script):
         self.guess = self.guess._replace(prompt=self.with_pack_text(1))
         self.tick()
         self.assertEqual(self.count_starts(), 1)
-
-    def test_comfyui_frees_memory_once_for_the_process_of_a_chosen_guest(self):
-        self.household = make_household("attic", "annex")
-        self.tick()
-        self.state.pool.start_process(self.now, self.state.pool.find_own("annex"), "another guest has one")
-        question = events.GPUChosen(self.household.gpus[0], is_gpu_full=True)
-        cases = {
-            "plain": (self.prompt(1), actions.Choice.WAIT),
-            "data": (self.with_pack_text(2), actions.Choice.FREE_MEMORY),
-        }
-        for name, (nodes, first) in cases.items():
-            self.take_prompt(nodes, name, {RUN_ON_KEY: "attic"})
-            self.assertEqual(
-                [self.ask(question, actions.Decision).choice for _ in range(2)], [first, actions.Choice.WAIT]
-            )
-            self.end()

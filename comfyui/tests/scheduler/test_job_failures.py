@@ -5,18 +5,17 @@
 
 import dataclasses
 
-from scripted import KERNEL_ERROR, WITH_AGENTS, Script, make_gpu
+from scripted import KERNEL_ERROR, SECOND_GPU, Script, make_gpu
 
 from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.gpus import Household, Identity
 from comfyui.lookahead.core.retries.failures import Failure
 from comfyui.lookahead.core.workers import pool
 
-MIB = 1 << 20
 
 
 class Starts(Script):
-    SETTINGS = WITH_AGENTS
+    GPU = SECOND_GPU
 
     def fail_starts(self, stage, errors):
         self.tick()
@@ -27,24 +26,20 @@ class Starts(Script):
         return self.list_actions(actions.StartChild)
 
     def test_child_that_cannot_start_is_named_and_not_started_forever(self):
-        starts = self.fail_starts("gpu", [f"RuntimeError: CUDA error at {attempt}" for attempt in range(10)])
-        self.assertEqual([start.lowers_integrity for start in starts], [True, False, False])
+        starts = self.fail_starts("gpu", [f"RuntimeError: CUDA error at {attempt}" for attempt in range(5)])
+        self.assertEqual([start.lowers_integrity for start in starts], [True, False])
         (failure,) = self.read_tab()["failures"]
-        self.assertEqual(failure["error"], "RuntimeError: CUDA error at 2")
-        self.assertEqual(failure["frames"], ["main.py:5 in start_comfyui"])
-        self.assertEqual(self.read_readiness(), "failed: The child process cannot open this PC's GPU.")
+        self.assertEqual((failure["gpus"], failure["is_stopped"]), (["attic"], True))
+        self.assertRegex(self.read_readiness(), "^failed: The child process cannot open its GPU: .* CUDA error at 1")
         self.start(self.prompts(1))
-        self.assertIn("cannot open this PC's GPU", self.read_tab()["note"])
-        self.assertFalse(any(action.wanted for action in self.list_actions(actions.FollowCopies)))
+        self.assertIn("cannot open its GPU", self.read_tab()["note"])
 
     def test_error_with_a_random_part_is_not_retried_forever(self):
         starts = self.fail_starts("start", [f"OSError: child-{letter}" for letter in "abcdefghij"])
-        self.assertEqual([start.lowers_integrity for start in starts], [True] * 6)
+        self.assertEqual([start.lowers_integrity for start in starts], [True] * 2)
 
 
 class Jobs(Script):
-    SETTINGS = WITH_AGENTS
-
     def setUp(self):
         super().setUp()
         self.tick()
@@ -54,11 +49,17 @@ class Jobs(Script):
         self.household = Household((make_gpu(**fields),))
         self.tick()
 
-    def test_workflow_that_always_fails_gets_three_jobs(self):
+    def test_workflow_that_always_fails_gets_one_job(self):
         self.fail_queues(KERNEL_ERROR, 6)
-        self.assertEqual(len(self.list_sent()), 3)
-        self.assertEqual(self.read_readiness(), "failed: attic failed while computing.")
-        self.assertEqual(self.read_tab()["records"][-1]["reason"], "attic failed while computing")
+        self.assertEqual(len(self.list_sent()), 1)
+        self.assertIn(f"attic takes no queued prompts, because {KERNEL_ERROR.text}", self.state.records.recent[-1].reason)
+
+    def test_workflow_that_cannot_be_prepared_gets_three_attempts_until_its_gpu_is_updated(self):
+        self.refusals = [{"error": "no file", "failure": Failure("prepare", "a file is missing", "OSError")}] * 9
+        self.fail_queues(None, 6)
+        self.assertEqual(len(self.refusals), 9 - 3)
+        self.assertEqual(self.read_tab()["records"][-1]["reason"], "a file is missing")
+        self.refusals = []
         self.set_attic(version="0.3")
         self.assertEqual(self.read_tab()["failures"], [])
 
@@ -74,20 +75,20 @@ class Jobs(Script):
         self.assertEqual(len(self.list_sent()), 3)
         self.assertEqual(self.read_readiness(), "failed: attic cannot use its GPU.")
 
-    def test_workflow_that_begins_to_fail_on_a_warm_gpu_gets_three_more_jobs(self):
+    def test_workflow_that_begins_to_fail_on_a_warm_gpu_gets_one_more_job(self):
         self.warm_up()
         self.assertEqual(self.read_tab()["warm_pcs"], ["attic"])
         self.fail_queues(KERNEL_ERROR, 6)
-        self.assertEqual(len(self.list_sent()), 1 + 3)
+        self.assertEqual(len(self.list_sent()), 1 + 1)
 
     def test_silent_child_is_not_described_as_a_copy(self):
         self.run_alone()
         self.report(events.JobActive(self.job.id))
-        self.child_status = events.ChildStatus(awaits_cluster=True, cpu_seconds=1.0)
-        for _ in range(20):
+        for count in range(20):
+            self.child_status = events.ChildStatus(guest_messages=count)
+            self.post(events.JobActive(self.job.id))
             self.wait(5)
         self.assertIn("attic is copying", self.read_tab()["note"])
-        self.child_status = events.ChildStatus(cpu_seconds=1.0)
         for _ in range(12):
             self.wait(5)
         self.assertIn("child process hangs", self.read_tab()["note"])
@@ -95,21 +96,3 @@ class Jobs(Script):
     def test_outage_is_always_retried(self):
         self.fail_queues(dataclasses.replace(KERNEL_ERROR, stage="connection"), 5)
         self.assertEqual((len(self.list_sent()), self.read_tab()["failures"]), (5, []))
-
-    def test_full_gpu_is_retried_when_it_has_more_memory(self):
-        self.fail_queues(Failure("plan", "the model does not fit on attic", ""), 3)
-        for free_bytes, count in ((100 * MIB, 1), (200 * MIB, 1), (4000 * MIB, 0)):
-            self.set_attic(free_bytes=free_bytes)
-            self.assertEqual(len(self.read_tab()["failures"]), count)
-
-    def test_failed_load_is_retried_when_other_programs_have_freed_the_gpu(self):
-        failure = Failure("load", "attic could not load the model", "other programs hold 12.0 GB of this GPU")
-        self.set_attic(is_full=True)
-        self.fail_queues(failure, 4)
-        self.assertEqual(len(self.list_sent()), 3)
-        self.set_attic(is_full=False)
-        self.assertEqual(self.read_tab()["failures"], [])
-        self.assertEqual(len(self.list_sent()), 4)
-        self.end_job(failure)
-        self.fail_queues(failure, 4)
-        self.assertEqual(len(self.list_sent()), 6)

@@ -25,7 +25,7 @@ class NextImage(Script):
         self.expect(1)
         self.assertEqual([entry["is_next"] for entry in self.read_tab()["prompts"]], [True])
 
-    def test_it_is_not_prepared_if_a_replay_saves_no_time(self):
+    def test_it_is_not_prepared_if_its_adoption_saves_no_time(self):
         for _ in range(2):
             self.state.forecast.record_adoption(self.now, plan_of(self.prompt(1)), 6.0)
         self.expect(1)

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Scripts for the choice between a job with all costly nodes and one with the nodes of an agent's job."""
+"""Scripts for the choice between a job with all costly nodes and one that follows the base plan."""
 
 import dataclasses
 
@@ -44,26 +44,17 @@ class OutputJobs(Script):
             self.make_ready()
         return [job for job in self.list_sent() if job.purpose.is_for_prompt]
 
-    def test_an_agents_replay_leaves_a_direct_childs_jobs_alone(self):
-        self.household = Household((make_gpu("attic", accepts_guests=False), SECOND))
-        jobs = {job.is_direct: job for job in self.run_queue()}
-        self.report(events.ReplayNeeded(jobs[False].id, "a patch"))
-        self.assertEqual([jobs[False].replay_reason, jobs[True].replay_reason], ["a patch", ""])
-        self.assertIn("take more of ComfyUI's time, because of a patch", self.state.notes.latest)
-        self.assertFalse(jobs[True].is_done)
-        self.assertTrue(self.state.is_direct(jobs[True].plan, NAME))
-
     def test_only_this_pcs_child_runs_a_packs_costly_node(self):
         self.household = Household((make_gpu("attic", accepts_guests=True), SECOND))
-        kinds = {(job.gpu, job.is_direct, job.has_output_plan) for job in self.run_queue(**DETAILER)}
-        self.assertEqual(kinds, {(NAME, True, True), ("attic", False, False)})
+        kinds = {(job.gpu, job.has_output_plan) for job in self.run_queue(**DETAILER)}
+        self.assertEqual(kinds, {(NAME, True)})
 
     def test_a_packs_costly_node_gets_only_a_guest_with_its_owners_consent(self):
         gpus = make_gpu("attic", confines_guests=True), make_gpu("cellar", allows_all_nodes=True)
         self.household = Household(gpus)
         jobs = self.run_queue(**{**DETAILER, "detailer": {**DETAILER["detailer"], "class_type": "AllowedDetailer"}})
         kinds = {(job.gpu, job.is_guest, job.has_output_plan) for job in jobs}
-        self.assertEqual(kinds, {("attic", False, False), ("cellar", True, True)})
+        self.assertEqual(kinds, {("cellar", True, True)})
 
     def test_a_pickle_after_the_sampler_sends_no_guest_that_node(self):
         self.household = Household((make_gpu("attic", allows_all_nodes=True),))
@@ -75,12 +66,12 @@ class OutputJobs(Script):
     def test_an_unlisted_node_gets_only_a_confined_guest(self):
         self.household = Household((make_gpu("attic"), make_gpu("cellar", confines_guests=True)))
         jobs = self.run_queue(model=node("LaterPatch", model=["unet", 0]), unet=node("UNETLoader", **LOADER))
-        self.assertEqual({(job.gpu, job.is_guest) for job in jobs}, {("attic", False), ("cellar", True)})
-        self.assertIs(self.state.explain_agent(jobs[0].plan, "attic").reason, Reason.UNCONFINED_GUEST)
+        self.assertEqual({(job.gpu, job.is_guest) for job in jobs}, {("cellar", True)})
+        self.assertIs(self.state.explain_no_worker(jobs[0].plan, "attic").reason, Reason.UNCONFINED_GUEST)
 
     def test_a_gpu_that_holds_comfyuis_vae_takes_direct_jobs(self):
         self.household = Household((dataclasses.replace(SECOND, is_claimed=True),))
-        self.assertEqual([job.is_direct for job in self.run_queue()], [True])
+        self.assertEqual(len(self.run_queue()), 1)
 
     def test_a_gpu_that_holds_comfyuis_vae_never_passes_to_the_agent(self):
         self.household = Household((dataclasses.replace(SECOND, is_claimed=True),))

@@ -147,7 +147,6 @@ class Sharing(Household):
     def test_the_users_choices_keep_the_steps_here(self):
         for changes in (
             {"route": options.THIS_GPU},
-            {"route": options.UNCHOSEN, "shares_images": None},
             {"shares_images": False},
         ):
             self.start()

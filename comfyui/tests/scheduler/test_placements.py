@@ -5,7 +5,7 @@
 
 import dataclasses
 
-from scripted import Script, make_gpu
+from scripted import KERNEL_ERROR, Script, make_gpu
 
 from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.gpus import Household
@@ -47,26 +47,31 @@ class Placements(Script):
     def test_a_prompt_that_must_stay_has_no_placement(self):
         self.assertIsNone(self.place(self.reach_turn(ATTIC), must_stay=True).placement)
 
-    def test_comfyui_computes_instead_of_a_direct_job_whose_model_was_replaced(self):
-        self.reach_turn(ATTIC)
-        placed = self.place(job_obstacle=Reason.FILE_REPLACED())
+    def fail_job(self, is_needed):
+        """Returns the placement of a prompt whose job fails before its first step."""
+        self.configure(route=ATTIC)
+        self.take_prompt(self.prompt(1))
+        running = self.state.running
+        running.route = dataclasses.replace(running.route, is_needed=is_needed)
+        self.post(events.TurnReached())
+        self.end_job(KERNEL_ERROR)
+        return self.place(self.await_job(events.TurnReached()))
+
+    def test_comfyui_computes_instead_of_a_chosen_gpus_failed_job(self):
+        placed = self.fail_job(is_needed=False)
         self.assertEqual((placed.placement, placed.route.place), (None, HERE))
         self.assertIs(placed.route.warning.reason, Reason.DIFFERS_FROM_CHOICE)
 
-    def test_the_agent_takes_the_gpu_from_such_a_job_if_comfyui_lacks_the_memory(self):
-        self.reach_turn(ATTIC)
-        running = self.state.running
-        running.route = dataclasses.replace(running.route, is_needed=True)
-        placement = self.place(job_obstacle=Reason.FILE_REPLACED()).placement
+    def test_a_split_model_replaces_such_a_job_if_comfyui_lacks_the_memory(self):
+        placement = self.fail_job(is_needed=True).placement
         self.assertEqual((placement.gpu, placement.engine), (ATTIC, Engine.AGENT))
-        self.post(events.TurnPlaced(None, ATTIC, is_delegated=True))
         self.assertIn(actions.CloseGuest(ATTIC), self.actions)
 
     def test_run_on_samples_again_in_the_chosen_gpus_child(self):
         self.reach_turn("automatic", {RUN_ON_KEY: ATTIC})
         job = self.await_job(events.GPUChosen(self.household.gpus[0]))
         placement = self.place(job, household=self.household).placement
-        self.assertEqual((placement.gpu, placement.is_forced, placement.is_direct), (ATTIC, True, True))
+        self.assertEqual((placement.gpu, placement.is_forced, placement.keeps_loaders), (ATTIC, True, True))
 
     def test_run_on_names_a_gpu_that_has_left(self):
         self.reach_turn("automatic", {RUN_ON_KEY: ATTIC})

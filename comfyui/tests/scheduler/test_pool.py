@@ -3,11 +3,11 @@
 
 """When children start, and when they are ended or replaced."""
 
-from prompts import node
-from scripted import SWITCH_OFF, WITH_AGENTS, Script, make_household
+from prompts import prompt, sampler
+from scripted import SECOND_GPU, Script, make_gpu, make_household
 
 from comfyui.lookahead.core import actions, events
-from comfyui.lookahead.core.gpus import Candidates
+from comfyui.lookahead.core.gpus import Household
 from comfyui.lookahead.core.retries import failures, stalls
 from comfyui.lookahead.core.workers import lifetimes, planning, pool
 from comfyui.lookahead.core.workers.job import Purpose
@@ -18,23 +18,13 @@ PROGRESS_SECONDS = stalls.LIMITS[Awaited.PROGRESS]
 
 
 class Starts(Script):
-    SETTINGS = SWITCH_OFF
+    GPU = SECOND_GPU
 
-    def test_only_a_queue_starts_a_child(self):
-        self.start([])
-        self.step([1])
-        self.end()
-        self.enqueue(self.prompts(1))  # A single prompt passes through the queue.
-        self.tick()
-        self.assertEqual(len(self.state.pool), 0)
-        self.candidates = Candidates(spare_count=1)  # The model is still loading.
-        self.start(self.prompts(1))
-        self.assertEqual(len(self.state.pool), 1)
-
-    def test_no_child_starts_without_a_spare_gpu(self):
-        self.candidates = Candidates(("den",), 1.0)
-        self.start(self.prompts(3))
-        self.assertEqual(self.list_actions(actions.StartChild), [])
+    def test_a_queue_with_distorchs_loaders_starts_no_child(self):
+        self.enqueue([prompt(sampler=sampler(seed=seed)) for seed in (1, 2, 3)])
+        self.begin(prompt())
+        self.step()
+        self.assertEqual((len(self.state.pool), self.list_actions(actions.PrepareJob)), (0, []))
 
     def test_starting_child_gets_no_job(self):
         self.enqueue(self.prompts(3))
@@ -43,7 +33,7 @@ class Starts(Script):
         self.assertEqual((len(self.state.pool), self.list_actions(actions.PrepareJob)), (1, []))
 
     def test_all_children_end_when_sampling_ahead_is_turned_off(self):
-        self.candidates = Candidates(("den",), 1.0, dict.fromkeys(("attic", "loft", "shed"), 1.0), {}, 3, 3)
+        self.household = Household(tuple(make_gpu(name, is_local=True, uuid=name) for name in ("attic", "loft", "shed")))
         self.start(self.prompts(8))
         self.make_ready()
         self.configure(samples_ahead=False)
@@ -52,7 +42,7 @@ class Starts(Script):
 
 
 class FirstChild(Script):
-    SETTINGS = WITH_AGENTS
+    GPU = SECOND_GPU
 
     def test_it_starts_before_the_first_prompt(self):
         self.tick()
@@ -73,7 +63,8 @@ class FirstChild(Script):
         self.assertEqual([self.wait(pool.IDLE_SECONDS + 1), self.tick()], [planning.IDLE_SECONDS] * 2)
         self.assertEqual((len(self.state.pool), len(self.list_actions(actions.StopChild))), (0, 1))
 
-    def test_it_outlasts_a_short_pause_of_its_gpu(self):
+    def test_a_guests_child_outlasts_a_short_pause_of_its_gpu(self):
+        self.household = make_household("attic")
         self.tick()
         self.make_ready()
         self.household = make_household()
@@ -123,7 +114,7 @@ class FirstChild(Script):
 class Overload(Script):
     """A child sends no message in time, because other programs take the CPU."""
 
-    SETTINGS = SWITCH_OFF
+    GPU = SECOND_GPU
 
     def run_child(self, seconds, cpu_share):
         for _ in range(20):
@@ -137,7 +128,7 @@ class Overload(Script):
         return self.job
 
     def test_slowed_child_may_start_late(self):
-        self.state.pool.start(self.now, "a test needs it")
+        self.tick()
         for _ in range(stalls.MAX_EXTENSIONS):
             self.run_child(START_SECONDS + 1, 0.1)
         self.assertEqual((list(self.state.pool.children), self.list_actions(actions.StopChild)), ([1], []))
@@ -157,7 +148,7 @@ class Overload(Script):
 
 
 class Deadlines(Script):
-    SETTINGS = SWITCH_OFF
+    GPU = SECOND_GPU
 
     def setUp(self):
         super().setUp()
@@ -177,19 +168,16 @@ class Deadlines(Script):
         self.stay_awake(stalls.LIMITS[Awaited.ACCEPTANCE] + 1)
         self.assertIn("hangs", self.first_job.error)
 
-    def test_silent_child_hangs_unless_it_waits_for_the_cluster(self):
+    def test_silent_child_hangs(self):
         self.post(events.JobActive(self.first_job.id))
         self.stay_awake(PROGRESS_SECONDS)
-        self.child_status = events.ChildStatus(awaits_cluster=True)
-        self.stay_awake(9 * PROGRESS_SECONDS)
         self.assertFalse(self.first_job.is_done)
-        self.child_status = events.ChildStatus()
-        self.stay_awake(PROGRESS_SECONDS + 1)
+        self.stay_awake(1)
         self.assertIn("hangs", self.first_job.error)
 
     def test_idle_time_counts_from_the_end_of_the_last_job(self):
-        self.child_status = events.ChildStatus(awaits_cluster=True)
-        self.wait(2 * pool.IDLE_SECONDS)
+        self.configure(route="here")
+        self.now += 2 * pool.IDLE_SECONDS
         self.enqueue([])
         self.end_job()
         for seconds, count in ((lifetimes.MIN_IDLE_SECONDS, 1), (1, 0)):
@@ -206,17 +194,3 @@ class Deadlines(Script):
                 self.post(events.ChildStartFailed(self.child, failures.Failure("start", "it failed", "x" * second)))
             self.wait(1)
         self.assertEqual(starts, [0, 2, 6, 14, 30, 62])
-
-
-class Loaders(Script):
-    SETTINGS = SWITCH_OFF
-
-    def test_loaders_that_crash_each_child_run_three_times(self):
-        local_text = {"clip": node("CLIPLoader"), "text": node("CLIPTextEncode", clip=["clip", 0], text="b")}
-        self.start([self.prompt(1, **local_text)])  # It needs a child, but has no job until its text is encoded.
-        for _ in range(10):
-            if self.job:
-                self.post(events.ChildExited(self.child, -11))
-            self.wait(100)
-            self.make_ready()
-        self.assertEqual((len(self.list_sent(Purpose.LOADERS)), self.child), (3, 4))

@@ -3,13 +3,13 @@
 
 """The record of where each prompt ran, and why."""
 
-from scripted import AS_BEFORE_WITH_AGENTS, Script
+from scripted import SECOND_GPU, Script
 
 from comfyui.lookahead.core import events
 
 
 class Records(Script):
-    SETTINGS = AS_BEFORE_WITH_AGENTS
+    GPU = SECOND_GPU
 
     def list_records(self):
         return [f"{record['machine']}: {record['reason']}" for record in self.read_tab()["records"]]

@@ -3,7 +3,7 @@
 
 """The readiness job, which proves that a child and another GPU work."""
 
-from scripted import KERNEL_ERROR, WITH_AGENTS, Script, make_gpu
+from scripted import KERNEL_ERROR, SECOND_GPU, Script, make_gpu
 
 from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.gpus import Household
@@ -14,7 +14,7 @@ from comfyui.setup import readiness_screen
 
 
 class Readiness(Script):
-    SETTINGS = WITH_AGENTS
+    GPU = SECOND_GPU
     PASSES_READINESS = False
 
     def setUp(self):
@@ -32,16 +32,14 @@ class Readiness(Script):
         self.assertIn("waiting: Waiting for distorch's child process", self.read_readiness())
         self.make_ready()
         self.assertEqual(self.read_readiness(), "waiting: Running a short test on attic.")
-        self.assertEqual(self.list_actions(actions.ReleaseDemoModel), [])
         self.end_job()
         self.assertRegex(self.read_readiness(), "^ready")
         self.wait(600)
-        self.assertEqual(self.list_actions(actions.ReleaseDemoModel), [actions.ReleaseDemoModel("attic")])
         self.assertEqual(self.count_tests(), 1)
 
     def test_new_driver_is_tested(self):
         self.pass_test()
-        self.household = Household((make_gpu(driver="610.0"),))
+        self.household = Household((make_gpu(driver="610.0", is_local=True, uuid="second"),))
         self.tick()
         self.assertEqual(self.count_tests(), 2)
         self.assertRegex(self.read_readiness(), "^waiting")
@@ -74,24 +72,23 @@ class Readiness(Script):
         self.end_job(Failure("node", "node 6 (KSampler) failed", "ValueError"))
         self.assertEqual(self.read_readiness(), "waiting: Running a short test on attic.")
 
-    def test_job_evicts_no_model(self):
-        self.refusals = [{"error": "", "is_gpu_full": True}]
+    def test_job_that_cannot_be_prepared_is_repeated(self):
+        self.refusals = [{"error": "the coordinator does not answer"}]
         self.make_ready()
         self.assertEqual(self.count_tests(), 0)
-        self.assertIn("The GPU of attic is too full", self.read_readiness())
+        self.assertIn("is repeated soon", self.read_readiness())
         self.wait(10)
         self.assertEqual(self.count_tests(), 1)
 
-    def test_identical_failure_is_tried_three_times_and_again_on_request(self):
+    def test_failure_is_named_and_tried_again_on_request(self):
         self.make_ready()
-        for _ in range(3):
-            self.end_job(KERNEL_ERROR)
-            self.assertEqual(self.read_readiness(), "failed: attic failed while computing.")
-            self.wait(20)
-        self.assertEqual(self.count_tests(), 3)
+        self.end_job(KERNEL_ERROR)
+        self.wait(20)
+        self.assertEqual((self.read_readiness(), self.count_tests()), (f"failed: {KERNEL_ERROR.text}.", 1))
         (failure,) = self.read_tab()["failures"]
-        self.assertEqual((failure["error"], failure["is_stopped"]), (KERNEL_ERROR.error, True))
+        self.assertTrue(failure["is_stopped"])
         self.report(events.RetryRequested())
+        self.make_ready()
         self.end_job()
         self.assertEqual((self.read_readiness()[:5], self.read_tab()["failures"]), ("ready", []))
 
@@ -101,42 +98,21 @@ class Readiness(Script):
         self.post(events.RetryRequested())
         self.assertEqual((self.read_readiness()[:7], self.read_tab()["note"]), ("waiting", ""))
 
-    def test_child_that_cannot_start_ends_the_proof(self):
-        self.pass_test()
-        self.report(events.ChildExited(self.child, -9))
-        self.enqueue(self.prompts(1))
-        self.begin(self.prompt(0))
-        self.tick()
-        self.report(events.ChildStartFailed(self.child, Failure("gpu", "it cannot open the GPU", "busy")))
-        self.configure(prepares_next=True)  # Any change of the settings allows new attempts.
-        self.tick()
-        self.assertRegex(self.read_readiness(), "^waiting")
-
-    def test_gpu_that_never_answers_fails(self):
-        self.make_ready()
-        self.child_status = events.ChildStatus(awaits_cluster=True)
-        self.wait(301)
-        self.assertEqual(self.read_readiness(), "failed: attic does not finish its test job.")
-
     def test_child_that_hangs_is_named_instead_of_the_gpu(self):
         for _ in range(3):
             self.make_ready()
             self.now += 1
             self.report(events.JobActive(self.job.id))
-            for seconds in (299.5, 1, 1, 20):
+            for seconds in (1799.5, 1, 1, 20):
                 self.stay_awake(seconds)
         (failure,) = self.read_tab()["failures"]
-        self.assertEqual((failure["what"], failure["is_stopped"]), ("The child process hangs.", True))
+        self.assertEqual((failure["what"][:23], failure["is_stopped"]), ("The child process hangs", True))
 
     def test_outage_is_named_while_the_job_is_repeated(self):
-        self.make_ready()
+        self.household = Household((make_gpu("loft"),))
+        self.tick()
         self.end_job(Failure("connection", "a PC became unavailable", "refused"))
         self.assertRegex(self.read_readiness(), "^waiting: .* a PC became unavailable: refused")
-
-    def test_failed_node_of_the_job_is_not_the_users(self):
-        self.make_ready()
-        self.end_job(Failure("node", "node sampler (KSampler) failed", "TypeError: x"))
-        self.assertRegex(self.read_tab()["failures"][0]["fix"], "^Update distorch")
 
     def test_death_of_an_idle_child_keeps_the_proof(self):
         self.pass_test()

@@ -46,7 +46,7 @@ def estimate(here, attic, together=None, **fields):
 
 
 class Routes(Script):
-    """attic's agent computes. A prompt really takes self.seconds at each place."""
+    """attic has no worker. A prompt really takes self.seconds at each place."""
 
     SETTINGS = Settings(uses_other_gpus=True, route="automatic")
     GPU_FIELDS = {"accepts_guests": False}
@@ -116,7 +116,7 @@ class Routes(Script):
             self.post(events.JobStepped(job.id, "sampler", value, 4) if job else events.StepMade("sampler", value, 4))
         if job is not None:
             self.post(events.JobEnded(job.id))
-        engine = running.route.engine if job is None else Engine.COMFYUI if job.is_direct else Engine.AGENT
+        engine = running.route.engine if job is None else Engine.COMFYUI
         self.post(events.SamplingEnded("sampler", place, engine))
         self.post(events.OutputsHeld({running.item.plan.digests["sampler"]: Held([], frozenset([0]))}))
         self.stamps = self.query(route_view.list_stamps)
@@ -137,9 +137,8 @@ class Routes(Script):
         self.end_job()
 
     def run_slow_large_image(self):
-        """Has attic measured with a small image. ComfyUI's GPU then pages at a larger size."""
+        """Runs a small image. ComfyUI's GPU then pages at a larger size."""
         self.run_image()
-        self.finish_idle_job()
         self.estimates = estimate(20, 20)
         self.seconds = {HERE: 200, ATTIC: 20}
         large = {"latent": node("PrimitiveInt", value=2048), "sampler": sampler(latent_image=["latent", 0])}
@@ -152,7 +151,7 @@ class Routes(Script):
 
 
 class SplitModels(Routes):
-    """Where a child could run, Automatic gives an image to the agents only if ComfyUI cannot compute it."""
+    """Automatic gives an image to the agents only if ComfyUI cannot compute it."""
 
     def test_a_faster_agent_gets_no_image_and_the_tab_names_the_choice(self):
         self.expect_times(26, 4, 3)
@@ -172,48 +171,50 @@ class SplitModels(Routes):
         self.estimates = Estimates({HERE: Estimate(0, obstacle="too large"), ATTIC: Estimate(4), "loft": Estimate(90)})
         self.assertEqual(self.preview()["gpu"], "loft")
 
-    def test_an_image_that_does_not_fit_avoids_a_faster_agent_whose_jobs_fail(self):
-        self.household = Household((*self.household.gpus, make_gpu("loft", accepts_guests=False)))
-        self.estimates = Estimates({HERE: Estimate(0, obstacle="too large"), ATTIC: Estimate(4), "loft": Estimate(90)})
-        self.assertEqual(self.preview()["gpu"], ATTIC)
-        scope = backoffs.identify_work(self.find_item(self.guess).plan, ATTIC)
-        while not self.state.backoffs.is_suspended(scope):
-            self.state.backoffs.count(scope, KERNEL_ERROR)
-        self.assertEqual(self.preview()["gpu"], "loft")
+    def test_a_much_faster_agent_gets_no_video_either(self):
+        self.expect_times(260, 4)
+        latent = node("VAEEncode", width=832, height=480, length=81)
+        for seed in range(3):
+            self.assertEqual(self.run_image(latent=latent, sampler=sampler(seed=seed, latent_image=["latent", 0])), HERE)
+        self.assertTrue(self.state.latest.plan.is_video)
 
-    def test_an_agent_repeats_no_image_that_it_could_not_get(self):
+    def test_a_gpu_without_a_worker_gets_no_job_of_any_kind(self):
+        self.configure(prepares_next=True)
         self.run_slow_large_image()
-        self.assertEqual(len(self.list_sent()), 1, "only the first image prepares for a queue")
+        self.facts["checks"] = [events.Check(ATTIC, self.state.latest, "a model")]
+        self.preview(self.prompt(1, **OTHER_MODEL))
+        self.wait(10)
+        self.enqueue(self.prompts(6))
+        self.reach_turn()
+        self.step()
+        self.assertEqual(self.list_actions((actions.PrepareJob, actions.StartChild)), [])
 
+    def test_the_tab_and_the_record_name_the_fix_for_such_a_gpu(self):
+        fix = 'attic takes no queued prompts, because .* "Install ComfyUI" and "Allow ComfyUI jobs"'
+        self.assertRegex(self.read_readiness(), f"^no_worker: {fix}")
+        self.assertIn('"Install ComfyUI"', self.read_tab()["gpus"][0]["engine_text"])
+        self.enqueue(self.prompts(2))
+        self.reach_turn()
+        self.tick()
+        self.assertRegex(self.read_tab()["note"], fix)
+        self.assertRegex(self.read_tab()["idleness"]["reason"], fix)
+        self.finish()
+        entry = self.queue.pop(0)
+        self.run_image(entry.prompt, prompt_id=entry.id)
+        self.assertRegex(self.read_tab()["records"][-1]["reason"], fix)
 
-class OtherDevices(Routes):
-    """ComfyUI computes on a CPU, a Mac or an AMD GPU, so only agents can help."""
+    def test_such_a_gpu_does_not_keep_the_others_from_being_ready(self):
+        self.household = Household((*self.household.gpus, make_gpu("loft")))
+        self.tick()
+        readiness = self.read_tab()["readiness"]
+        self.assertEqual([each["state"] for each in (readiness, *readiness["pcs"])], ["ready", "no_worker", "ready"])
 
-    GPU_FIELDS = {"accepts_guests": False, "device_obstacle": "it is not NVIDIA's"}
-
-    def test_a_faster_agent_gets_an_image_whether_or_not_its_pc_allows_comfyui_jobs(self):
-        self.expect_times(26, 4)
-        for accepts_guests in (False, True):
-            self.household = Household((dataclasses.replace(self.household.gpus[0], accepts_guests=accepts_guests),))
-            self.tick()
-            self.make_ready()
-            self.assertIs(self.reach_turn().engine, Engine.AGENT)
-            self.assertEqual(self.finish(), ATTIC)
-
-    def test_an_agent_is_measured_if_comfyui_is_slower_than_forecast(self):
-        self.run_slow_large_image()
-        self.assertEqual(len(self.list_sent()), 2)
-
-    def test_the_agents_share_an_image_after_comfyui_is_timed(self):
-        self.expect_times(8, 8, 4)
-        self.assertEqual(self.run_images(2), [HERE, TOGETHER])
-
-    def test_all_gpus_together_lose_a_workflow_after_two_slow_images(self):
-        self.restore_local_time()
-        self.estimates = estimate(8, 8, 3)
-        self.seconds[TOGETHER] = 9
-        self.assertEqual(self.run_images(6), [TOGETHER] * 2 + [HERE] * 4)
-        self.assertIn("slower than expected", self.read_tab()["returned"][0])
+    def test_a_failed_split_model_is_reported_as_a_restart(self):
+        self.configure(route=ATTIC)
+        self.reach_turn()
+        self.end(fallback_reason="attic failed")
+        self.assertEqual(self.read_tab()["note"], "A prompt restarted on ComfyUI's own model: attic failed")
+        self.assertRegex(self.read_tab()["records"][-1]["reason"], "^it restarted on")
 
 
 class Speed(Routes):
@@ -398,10 +399,10 @@ class DirectJobs(Routes):
         self.expect_times(26, 4)
         picked = self.prompt(1)
         self.run_image(picked)
-        for is_direct, place in ((False, HERE), (True, ATTIC)):
-            self.configure(allows_direct_jobs=is_direct)
+        for has_worker, place in ((False, HERE), (True, ATTIC)):
+            self.configure(allows_direct_jobs=has_worker)
             self.run_image()
-            self.assertEqual((self.run_image(dict(picked)), not self.history["warning"]), (place, is_direct))
+            self.assertEqual((self.run_image(dict(picked)), not self.history["warning"]), (place, has_worker))
             self.assertEqual(self.history["samplers"]["sampler"]["engine"], "comfyui")
 
     def test_comfyui_computes_if_the_job_fails_before_the_prompt_begins(self):
@@ -421,7 +422,7 @@ class DirectJobs(Routes):
         self.end_job(Failure("connection", "the cluster needs that GPU for other work", ""))
         while self.ask(events.TurnReached(), actions.Decision).choice is actions.Choice.WAIT:
             self.tick()
-        self.assertIsNone(self.ask(events.PlacementAsked(None, "", self.household), actions.Placed).placement)
+        self.assertIsNone(self.ask(events.PlacementAsked(None, self.household), actions.Placed).placement)
         self.assertIn("ComfyUI computes this prompt itself", self.read_tab()["note"])
 
     def test_comfyui_stops_waiting_for_a_silent_or_much_slower_gpu(self):
@@ -495,15 +496,6 @@ class Menu(Routes):
         self.assertIn("You chose attic, but attic is unknown, paused", self.preview()["warning"])
         self.assertEqual(self.read_tab()["route"]["choices"][2]["label"], "attic (not connected)")
         self.assertEqual(self.run_image(), HERE)
-
-    def test_an_existing_setup_keeps_its_behaviour_and_gets_the_offer(self):
-        self.configure(route="")
-        self.expect_times(26, 4, 3)
-        self.assertEqual(self.run_images(2), [HERE] * 2)
-        self.assertEqual((self.list_actions(actions.ReadEstimates), self.stamps), ([], {}))
-        self.assertTrue(self.read_tab()["route"]["is_offered"])
-        self.reach_turn()
-        self.assertEqual(self.await_route(lambda waited: events.MemoryExhausted("", waited)), actions.Refusal(""))
 
     def test_the_setting_for_single_images_is_no_reason_for_a_queues_first_prompt(self):
         self.configure(shares_images=False)
@@ -602,7 +594,6 @@ class Memory(Routes):
         self.assertEqual(self.reach_turn().place, ATTIC)
         self.household = NOBODY
         self.tick()
-        self.assertEqual(self.list_actions(actions.FailForwards), [])
         self.end(is_success=False)
         self.assertEqual(self.preview()["headline"], "Waits for attic")
         route = self.reach_turn()
@@ -619,11 +610,18 @@ class RestartBesideGuest(Routes):
         self.post(events.PromptRestarted(self.state.running.item, reply.route))
         return reply.route
 
-    def test_the_agent_goes_first_because_a_job_may_leave_a_node_to_the_full_gpu(self):
-        self.assertIs(self.restart_prompt().engine, Engine.AGENT)
+    def test_the_guest_goes_before_a_split_model(self):
+        self.assertIs(self.restart_prompt().engine, Engine.COMFYUI)
         self.await_turn()
-        self.assertEqual((self.state.running.job, self.finish()), (None, ATTIC))
-        self.assertIs(self.reach_turn().engine, Engine.COMFYUI, "later prompts can still restart")
+        self.assertEqual((self.state.running.job.gpu, self.finish()), (ATTIC, ATTIC))
+
+    def test_a_split_model_follows_if_the_guests_job_fails(self):
+        self.restart_prompt()
+        self.post(events.TurnReached())
+        self.end_job(KERNEL_ERROR)
+        self.assertIs(self.ask(events.TurnReached(), actions.Decision).choice, actions.Choice.COMPUTE)
+        placement = self.ask(events.PlacementAsked(), actions.Placed).placement
+        self.assertEqual((placement.gpu, placement.engine), (ATTIC, Engine.AGENT))
 
     def test_no_agent_repeats_a_packs_patch_after_the_guests_job_has_failed(self):
         self.enterContext(mock.patch.dict(CLASSES, AllowedPatch=NodeClass(("MODEL",), is_for_consenting_guests=True)))
@@ -686,6 +684,20 @@ class PickedImages(Routes):
         self.tick()
         self.assertEqual([self.run_image(dict(picked)), self.run_image()], [ATTIC, HERE])
 
+    def test_an_agents_image_returns_as_a_split_model_although_its_gpu_has_a_worker_now(self):
+        picked = self.make_on_attic()
+        self.household = Household((make_gpu(key="attic/GPU-1"),))
+        self.tick()
+        self.finish_idle_job()
+        self.enqueue([dict(picked)])
+        self.run_image()
+        entry = self.queue.pop()
+        self.take_prompt(entry.prompt, entry.id)
+        self.assertIs(self.ask(events.TurnReached(), actions.Decision).choice, actions.Choice.COMPUTE)
+        placed = self.ask(events.PlacementAsked(), actions.Placed)
+        self.assertEqual((placed.placement.gpu, placed.placement.engine, placed.route.warning), (ATTIC, Engine.AGENT, ""))
+        self.assertEqual([job.purpose for job in self.list_sent()], [Purpose.WARM_UP])
+
     def test_a_second_sampler_returns_here_and_leaves_the_cached_first_one_alone(self):
         picked = self.make_on_attic()
         self.run_image(dict(picked))
@@ -716,6 +728,8 @@ class PickedImages(Routes):
         self.assertEqual((self.run_image(dict(picked)), self.chosen.discards_cache), (ATTIC, True))
 
     def test_a_queued_repetition_gets_no_job_on_another_gpu(self):
+        self.household = Household((make_gpu(),))
+        self.tick()
         picked = self.prompt(1)
         self.run_image(picked)
         self.finish_idle_job()

@@ -24,7 +24,7 @@ from comfyui.setup import switch
 
 CORE = os.path.dirname(events.__file__)
 MODEL = Model("model")
-FAULTY_VARIANTS = ("default", "agent", "default", "as-before", "default", "as-before-agent")
+FAULTY_VARIANTS = ("default", "agent", "default", "default", "default", "agent")
 MAX_FAULTY_EVENINGS = 60
 
 
@@ -96,6 +96,16 @@ class MoreHouseholds(Households):
     COUNT = 12
 
 
+class WithoutWorkers(unittest.TestCase):
+    def test_comfyui_computes_all_prompts_as_fast_as_alone(self):
+        for seed in (1, 2):
+            drawn = household.draw_evening(seed, variant="agent")
+            world = World(drawn)
+            self.assertLessEqual(sum(world.run()), 1.03 * sum(baselines.run_alone(drawn)))
+            self.assertEqual(set(world.places.values()), {""})
+            self.assertEqual(list_actions(world, (actions.PrepareJob, actions.StartChild)), [])
+
+
 class PublicTrace(unittest.TestCase):
     def test_the_evenings_have_the_shares_of_the_trace(self):
         evenings = [public_trace.draw_evening(seed, public_trace.SDXL).queues for seed in range(200)]
@@ -116,14 +126,12 @@ class PublicTrace(unittest.TestCase):
 
 class Faults(unittest.TestCase):
     def play_rare_faults(self):
-        """Returns the kinds of event in a scene with a crashed guest, wrong replays and shared images."""
+        """Returns the kinds of event in a scene with a crashed guest and shared images."""
         world = scenes.make_world("guest", 1.0)
         run(world, "first", [MODEL] * 6)
         world.post(events.GuestVersionRead(scenes.OTHER_GPU, None))
         world.post(events.ReferenceMade(world.scheduler.state.latest, "digests"))  # No guest needs it.
         world.children.crash(world.find_gpu(scenes.OTHER_GPU))
-        world.draw_fault = lambda *names: "other text" if "other text" in names else ""
-        world.run_queue([Prompt(f"replayed{number}", MODEL, has_showing_sampler=True) for number in range(12)])
         world.settings = dataclasses.replace(world.settings, route=options.ALL_TOGETHER)
         run(world, "shared", [MODEL])
         world.rest()
@@ -159,9 +167,7 @@ class Defaults(Simulated):
         world = self.make_world(1.0, 1.0)
         run(world, "first", [MODEL] * 6)
         jobs = [sent.job for sent in list_actions(world, actions.SendJob) if sent.job.purpose.is_for_prompt]
-        self.assertEqual(
-            {(job.gpu, job.is_direct, job.is_guest) for job in jobs}, {("a", True, False), ("b", True, True)}
-        )
+        self.assertEqual({(job.gpu, job.is_guest) for job in jobs}, {("a", False), ("b", True)})
 
     def test_single_images_move_to_a_faster_gpu_and_a_picked_one_returns(self):
         world = self.make_world(0.2)
@@ -188,8 +194,6 @@ class Defaults(Simulated):
 
 class NoIdleGPU(Simulated):
     UNEQUAL_GPUS = (((3.0, 0.8), "b"), ((3.0, 3.0, 0.8), "c"), ((0.8, 3.0), "a"))
-    SERVED_BY_FAST_GPU = 8
-    SERVED_AFTER_PAUSE = 2
 
     def test_unequal_gpus_get_prompts_in_proportion_to_their_speeds(self):
         world = self.make_world(0.5, 2.0)
@@ -260,13 +264,13 @@ class NoIdleGPU(Simulated):
             world = self.make_world(*slowdowns, max_children=1)
             run(world, "first", [MODEL] * 8)
             places = set(run(world, "second", [MODEL] * 12)[1])
-            guests = {"b"} if world.household.settings.allows_direct_jobs else set()  # They need no process here.
+            guests = {"b"}  # It needs no process here.
             self.assertLessEqual({"-", fastest}, places)
             self.assertLessEqual(len(places - guests - {"-"}), 1)
             self.assertLessEqual(len(list_actions(world, actions.StartChild)), 2)
 
     def test_client_with_one_waiting_prompt_gains(self):
-        for slowdown, served in ((1.0, 4), (1 / 6, self.SERVED_BY_FAST_GPU)):
+        for slowdown, served in ((1.0, 4), (1 / 6, 8)):
             with self.subTest(slowdown=slowdown):
                 world = self.make_world(slowdown, max_waiting=1)
                 run(world, "first", [MODEL] * 4)
@@ -278,7 +282,7 @@ class NoIdleGPU(Simulated):
         world.household.gpus[1].outages = (Outage(4.0, 20.0, is_pause=True),)
         _, places = run(world, "second", [MODEL] * 10)
         self.assertEqual(places[:3], "---")
-        self.assertGreaterEqual(places.count("a"), self.SERVED_AFTER_PAUSE)
+        self.assertGreaterEqual(places.count("a"), 2)
 
 
 class Changes(Simulated):
@@ -391,12 +395,3 @@ class Restart(Simulated):
                 world = World(self.household, self.stored._replace(values={**self.stored.values, **values}))
                 self.assertGreaterEqual(run(world, "next", [MODEL] * 12)[1].count("a"), 3)
                 self.assertAlmostEqual(self.read_step(world), 2.0)
-
-
-class AsBeforeWithAgents(MoreHouseholds, NoIdleGPU):
-    """These settings are released too."""
-
-    VARIANT = "as-before-agent"
-    UNEQUAL_GPUS = NoIdleGPU.UNEQUAL_GPUS[:1]
-    SERVED_BY_FAST_GPU = 7  # A queue's first prompt stays in ComfyUI.
-    SERVED_AFTER_PAUSE = 3  # No child has to restart.

@@ -79,7 +79,7 @@ class Guest(Stalls):
         self.end(fallback_reason="attic did not answer in time")
         self.take_prompt(self.prompt(1))
         self.assertEqual(self.wait_for_decision(events.TurnReached(), 0), (Choice.COMPUTE, STALL))
-        self.pass_time(int(stalls.DIRECT_LIMITS[Awaited.CANCELLATION]) + 2)
+        self.pass_time(int(stalls.LIMITS[Awaited.CANCELLATION]) + 2)
         self.assertEqual(self.list_actions(actions.CloseGuest), [actions.CloseGuest(ATTIC)])
         self.finish()
         self.assertEqual((self.run_image(), self.list_sent()[-1].is_guest), (ATTIC, True))
@@ -174,7 +174,7 @@ class StartingGuest(Stalls):
         self.assertEqual(self.list_actions(actions.CloseGuest), [])
         self.await_start(int(stalls.GUEST_START_SECONDS), is_active=False)
         self.assertEqual(self.list_actions(actions.CloseGuest), [actions.CloseGuest(ATTIC)])
-        self.assertEqual(self.state.explain_agent(None, ATTIC), "", "a new guest gets the next job")
+        self.assertEqual(self.state.explain_no_worker(None, ATTIC), "", "a new guest gets the next job")
 
     def test_a_start_that_continues_is_no_longer_named(self):
         self.await_start(50, is_active=False)
@@ -190,7 +190,7 @@ class DirectChild(Stalls):
         self.assertIs(self.wait_for_decision(events.TurnReached())[0], Choice.COMPUTE)
         self.assertEqual((self.finish(), self.count_stops()), (HERE, 1))
         self.assertIn("may differ", self.history["warning"])
-        self.assertEqual((self.run_image(), self.list_sent()[-1].is_direct), (ATTIC, True))
+        self.assertEqual((self.run_image(), self.list_sent()[-1].gpu), (ATTIC, ATTIC))
 
     def test_run_on_returns_to_comfyui_when_its_frozen_child_is_ended(self):
         self.post(events.FreeRequested({"unload_models": True}))
@@ -203,15 +203,14 @@ class DirectChild(Stalls):
         dispatcher = mock.Mock(post=self.post, query=self.query, ask=self.ask, decide=decide)
         dispatcher.read_household = lambda: self.household
         substituter = mock.MagicMock()
-        with mock.patch.object(turn, "Replay"):
-            turn.Turn(dispatcher, substituter, mock.Mock(), None, running, {}).prepare()
+        turn.Turn(dispatcher, substituter, mock.Mock(), None, running, {}).prepare()
         substituter.substitute.assert_not_called()
         self.assertIn("may differ", self.state.running.route.warning)
 
     def test_a_compilation_outlasts_its_cancelled_prompt_until_the_limit(self):
         self.begin_cold_job()
         self.end(is_success=False)
-        self.pass_time(int(stalls.DIRECT_LIMITS[Awaited.PROGRESS]), cpu_share=1.0)
+        self.pass_time(int(stalls.LIMITS[Awaited.PROGRESS]), cpu_share=1.0)
         self.assertEqual((len(self.list_cancelled()), self.count_stops()), (1, 0))
         self.pass_time(2, cpu_share=1.0)
         self.assertEqual(self.count_stops(), 1)
@@ -254,17 +253,17 @@ class DirectChild(Stalls):
         self.assertEqual(self.finish(), HERE)
         self.report(events.JobEnded(job.id))
         self.wait(60)
-        self.assertEqual((self.run_image(), self.list_sent()[-1].is_direct, self.count_stops()), (ATTIC, True, 0))
+        self.assertEqual((self.run_image(), self.list_sent()[-1].gpu, self.count_stops()), (ATTIC, ATTIC, 0))
 
 
 class Agent(Stalls):
-    def test_a_sampler_leaves_a_silent_agent(self):
+    def test_the_tab_names_a_silent_agent(self):
         self.reach_turn()
         self.step([1])
         self.pass_time(30)
-        self.assertEqual(self.list_actions(actions.FailForwards), [])
+        self.assertEqual(self.read_tab()["failures"], [])
         self.pass_time(MAX_WAIT_SECONDS - 30)
-        self.assertIn(actions.FailForwards(ATTIC, STALL), self.actions)
+        self.assertEqual(self.read_readiness(), f"failed: {STALL}.")
 
 
 class NodeOutputs(Script):

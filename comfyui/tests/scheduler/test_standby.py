@@ -64,7 +64,6 @@ class LocalGPU(AfterSharing):
     GPU_FIELDS = FIELDS
 
     def count_starts(self):
-        """A relaying child starts too, for the agent's readiness job."""
         return sum(action.gpu_uuid == "second" for action in self.list_actions(actions.StartChild))
 
     def count_stops(self):
@@ -86,7 +85,7 @@ class OnePC(LocalGPU):
         self.assertEqual(self.list_sent(), [])
         self.set_free(MEMORY)
         self.wait(0.25)
-        self.assertEqual([job.is_direct for job in self.list_sent()], [True])
+        self.assertEqual(len(self.list_sent()), 1)
         self.assertEqual((self.count_starts(), self.count_stops()), (1, 0))
 
     def test_a_model_that_never_leaves_only_delays_the_child(self):
@@ -122,7 +121,7 @@ class OnePC(LocalGPU):
             (child,) = self.state.pool.list_direct()
             self.report(events.ChildStartFailed(child.id, failures.Failure(failures.GPU, "out of memory", "")))
         self.assertEqual(self.count_starts(), 5)
-        self.assertEqual(self.state.explain_agent(None, ATTIC), "")
+        self.assertEqual(self.state.explain_no_worker(None, ATTIC), "")
 
     def test_a_frozen_start_on_standby_is_no_stall_of_the_agent(self):
         self.end_child()
@@ -182,7 +181,7 @@ class Release(LocalGPU):
         sent_before = len(self.list_sent())
         self.assertEqual(self.begin_queue(), HERE)
         self.wait(0.25)
-        self.assertEqual([job.is_direct for job in self.list_sent()[sent_before:]], [True])
+        self.assertEqual(len(self.list_sent()), sent_before + 1)
         self.assertEqual((self.count_starts(), self.count_stops()), (1, 0))
 
     def test_a_child_that_keeps_memory_is_replaced_after_the_image(self):
@@ -240,10 +239,6 @@ class TwoPCs(AfterSharing):
     def setUp(self):
         super().setUp()
         self.post(events.GuestClosed(ATTIC))  # The guest of the readiness job would stay on standby.
-
-    def share_image(self):
-        super().share_image()
-        self.make_ready()  # The agent's readiness job needs a process on this PC.
 
     def test_a_queue_uses_the_guest_that_has_started_after_the_first_image(self):
         self.share_image()

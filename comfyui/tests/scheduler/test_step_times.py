@@ -6,7 +6,7 @@
 import types
 import unittest
 
-from prompts import node, plan, sampler
+from prompts import node, plan_of, sampler, unchanged
 
 from comfyui.gain.steps import RECENT_GAPS, StepTimer
 from comfyui.lookahead.core.retries import stalls
@@ -15,9 +15,13 @@ from comfyui.lookahead.core.timing.forecast import HERE, Forecast
 from comfyui.lookahead.core.timing.pace import Change, Pace
 
 
+def plan_with(**changes):
+    return plan_of(unchanged(**changes))
+
+
 def plan_two_samplers(**changes):
     second = sampler(latent_image=["sampler", 0], **changes)
-    return plan(second=second, decode=node("VAEDecode", samples=["second", 0]))
+    return plan_with(second=second, decode=node("VAEDecode", samples=["second", 0]))
 
 
 def time_steps(*reports):
@@ -51,9 +55,8 @@ class Timer(unittest.TestCase):
 
 class Case(unittest.TestCase):
     def setUp(self):
-        self.plan = plan()
+        self.plan = plan_with()
         self.forecast = Forecast()
-        self.forecast.set_cluster_seconds({self.plan.models: {HERE: 0.5, "attic": 1.0}})
 
     def record(self, gpu, reports, change=Change.NONE):
         """Returns the pace of a prompt that began at 0. A report has the time, the sampler, its step and its total."""
@@ -69,8 +72,8 @@ class OneSampler(Case):
         reports = [(loading_seconds + step * step_seconds, "sampler", step, 4) for step in range(1, steps + 1)]
         return self.record(gpu, reports, Change.FILES if loading_seconds else Change.NONE)
 
-    def test_cluster_forecast_is_used_until_steps_are_measured(self):
-        self.assertEqual([self.forecast.seconds(self.plan, gpu) for gpu in (HERE, "attic")], [2.0, 4.0])
+    def test_the_coordinators_estimate_is_used_until_steps_are_measured(self):
+        self.forecast.set_estimated_seconds(self.plan.shape, {HERE: 2.0, "attic": 4.0})
         self.sample(HERE, 1.0)
         self.assertEqual(self.forecast.seconds(self.plan, "attic"), 8.0)
         self.sample("attic", 3.0)
@@ -114,14 +117,14 @@ class OneSampler(Case):
         verdicts = [has_stalled(self.forecast, moment, self.plan, "attic", pace) for moment in (4, 5)]
         self.assertEqual(verdicts, [False, True])
 
-    def test_first_replay_does_not_count(self):
+    def test_first_adoption_does_not_count(self):
         self.forecast.record_adoption(30.0, self.plan, 30.0)
         self.assertEqual(self.forecast.adoption_seconds(self.plan), 0.0)
         self.forecast.record_adoption(32.0, self.plan, 2.0)
         self.assertEqual(self.forecast.adoption_seconds(self.plan), 2.0)
 
     def test_parallel_steps_load_no_model_and_are_timed_in_pairs(self):
-        paired = plan(pairs=node("DistorchParallelSteps", model=["model", 0]), sampler=sampler(model=["pairs", 0]))
+        paired = plan_with(pairs=node("DistorchParallelSteps", model=["model", 0]), sampler=sampler(model=["pairs", 0]))
         self.assertEqual(paired.loaders, self.plan.loaders)
         pace = Pace(0.0)
         for step, now in enumerate((10.0, 30.0, 30.0, 50.0, 50.0), 1):

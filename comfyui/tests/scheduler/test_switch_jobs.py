@@ -6,12 +6,13 @@
 import dataclasses
 
 from prompts import node, sampler
-from scripted import NO_RAM, SWITCH_ON, WITH_AGENTS, Script, make_household, node_error
+from scripted import SECOND_GPU, SWITCH_ON, Script, make_household, node_error
 
 from comfyui.lookahead.core import actions, events
+from comfyui.lookahead.core.gpus import Household
 from comfyui.lookahead.core.options import Imports
 from comfyui.lookahead.core.queued import Held
-from comfyui.lookahead.core.workers.job import ClusterFault, Purpose
+from comfyui.lookahead.core.workers.job import Purpose
 from comfyui.lookahead.view.activities import Copy
 from comfyui.prompts.plan import Plan
 
@@ -41,14 +42,6 @@ class WarmUps(Script):
         self.tick()
         self.assertEqual((len(self.list_sent()), self.list_cancelled()), (1, []))
 
-    def test_cold_gpu_leaves_the_only_child_to_a_warm_one(self):
-        self.settings = WITH_AGENTS
-        self.warm_up()
-        self.facts["ram_shortage"] = NO_RAM
-        self.household = make_household("annex", "attic")
-        self.start(self.prompts(8))
-        self.assertEqual([job.gpu for job in self.state.jobs.values()], ["attic"])
-
     def test_late_job_ends_with_its_first_step(self):
         self.warm_up()
         self.start(self.prompts(7))
@@ -76,14 +69,8 @@ class WarmUps(Script):
         self.wait(60)
         self.assertEqual([job.is_loading for job in self.state.jobs.values()], [True])
 
-    def test_copy_starts_before_the_child_is_ready(self):
-        self.settings = WITH_AGENTS
-        self.begin(self.prompt(0))
-        self.tick()
-        self.assertEqual(self.list_actions(actions.FollowCopies)[-1].wanted, [])
-        self.enqueue(self.prompts(1))
-        self.tick()
-        self.assertEqual(self.list_actions(actions.FollowCopies)[-1].wanted, [(self.state.latest.plan, "attic")])
+    def test_the_tab_shows_the_progress_of_a_copy(self):
+        self.run_alone()
         self.assertEqual(self.read_tab(copies=(Copy("attic", 43, 100),))["note"], "attic is copying the models: 43 %.")
 
 
@@ -98,11 +85,10 @@ class Jobs(Script):
         self.household = make_household()
         self.tick()
         self.assertTrue(job.is_done)
-        self.assertIn(actions.FailForwards("attic", "attic does not answer, or is paused"), self.actions)
 
     def test_no_job_starts_with_an_outdated_plan(self):
         """A child can report the packs that it lacks between the driver's reading of the queue and its tick."""
-        self.settings = WITH_AGENTS
+        self.household = Household((SECOND_GPU,))
         self.enqueue(self.prompts(2))
         self.begin(self.prompt(0))
         self.tick()
@@ -120,28 +106,6 @@ class Jobs(Script):
         self.warm_up(**changes(0))
         self.start([self.prompt(seed, **changes(seed)) for seed in range(1, 9)])
         self.assertEqual(self.list_started(), ["1"])
-
-    def decide_after_miss(self, seconds, changes=lambda seed: {}):
-        """Returns the choice for a prompt that differs from its finished job, on a GPU with steps of these seconds."""
-        self.warm_up(seconds, **changes(99))
-        self.start([self.prompt(seed, **changes(seed)) for seed in range(1, 12)])
-        self.step(seconds=seconds, here=False, there=True)
-        self.end_job()
-        while self.begin_next() is None:
-            pass
-        return self.ask(events.ForwardDiffered(), actions.Decision).choice
-
-    def test_equal_gpu_keeps_a_prompt_that_missed(self):
-        self.assertIs(self.decide_after_miss(1), actions.Choice.USE_JOB)
-
-    def test_slow_gpu_returns_a_prompt_that_missed(self):
-        self.assertIs(self.decide_after_miss(5), actions.Choice.COMPUTE)
-
-    def test_miss_never_repeats_an_unknown_node(self):
-        def changes(seed):
-            return {"lora": node("OtherStack", model=["model", 0]), "sampler": sampler(seed=seed, model=["lora", 0])}
-
-        self.assertIs(self.decide_after_miss(5, changes), actions.Choice.USE_JOB)
 
 
 class Trials(Script):
@@ -184,41 +148,11 @@ class Trials(Script):
         (trial,) = self.list_sent(Purpose.TRIAL)
         self.assertEqual((trial.gpu, trial.item.id), ("attic", "6"))
 
-
-class TrialsOfAgents(Script):
-    SETTINGS = WITH_AGENTS  # A guest would encode the text itself.
-
-    def test_comfyui_encodes_the_text_of_a_trial(self):
+    def test_comfyui_generates_the_text_of_a_trial(self):
         def make(seed):
-            text = node("CLIPTextEncode", clip=["clip", 0], text=str(seed))
-            return self.prompt(seed, clip=node("CLIPLoader", clip_name="encoder.pt"), text=text)
+            text = node("CLIPTextEncode", clip=["clip", 0], text=["words", 0])
+            return self.prompt(seed, words=node("TextGenerate", text=str(seed)), text=text)
 
         self.warm_up(seconds=20)
         self.start([make(seed) for seed in range(1, 8)])
         self.assertEqual([item.id for item in self.ask(events.SamplingBegan(), actions.ComputeInputs).items], ["7"])
-
-
-class Encoders(Script):
-    SETTINGS = WITH_AGENTS
-
-    def test_encoder_that_the_cluster_refuses_stays_in_comfyui(self):
-        self.begin(self.prompt(99))
-        plan = self.state.running.item.plan
-        self.assertIn("text", plan.list_conditionings())
-        self.report(events.OutputsHeld({plan.digests["text"]: Held([["encoded"]], frozenset([0]))}))
-        self.end()
-        self.tick()
-        self.make_ready()
-        self.assertIn("clip", self.job.cut.prompt)
-        self.end_job(node_error("it fits nowhere"), failed_node="text")
-        self.assertEqual(set(self.job.cut.prompt), {"model", "vae", "text", "sampler", "decode"})
-        self.assertIn("encodes this workflow's texts for attic, because it fits nowhere", self.read_tab()["note"])
-        self.household = make_household()
-        self.tick()
-        self.assertIn("clip", self.state.latest.plan.moves, "the loss of the GPU may have caused the refusal")
-
-    def test_outage_during_the_first_text_is_no_refusal(self):
-        self.start(self.prompts(1))
-        self.post(events.AnswerReceived(self.job.id, 0, ClusterFault.OUTAGE))
-        self.end_job(node_error("any text"), failed_node="text")
-        self.assertIn("clip", self.state.latest.plan.moves)

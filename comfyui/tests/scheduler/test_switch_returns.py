@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""When the GPUs share a workflow's single images, and when a workflow returns to ComfyUI because they are slower."""
+"""When a workflow returns to ComfyUI because the other GPUs have made it slower."""
 
 import asyncio
 import os
@@ -9,58 +9,18 @@ import tempfile
 from unittest import mock
 
 from prompts import node, plan_of, sampler
-from scripted import AS_BEFORE, STEPS, SWITCH_ON, WITH_AGENTS, Script
+from scripted import STEPS, Script
 
 from comfyui.gain.queues import Queues
 from comfyui.lookahead.core import events
-from comfyui.lookahead.executor.replay import Replay
 from comfyui.lookahead.executor.running import RunningPrompt
 from comfyui.lookahead.executor.substituter import Substituter
 from comfyui.lookahead.executor.turn import Turn
 from comfyui.prompts.plan import Mode
 
 
-class Images(Script):
-    SETTINGS = SWITCH_ON
-
-    def run_image(self, step_seconds=1.0, **changes):
-        """Runs one prompt, and returns its mode."""
-        self.begin(self.prompt(self.now, **changes))
-        mode = self.state.running.item.plan.mode
-        self.step(seconds=step_seconds)
-        self.end()
-        return mode
-
-
-class Sharing(Images):
-    SETTINGS = AS_BEFORE
-
-    def setUp(self):
-        super().setUp()
-        self.configure(shares_images=True)
-
-    def test_single_images_are_shared_only_for_a_clear_gain(self):
-        self.warm_up()
-        self.assertIs(self.run_image(), Mode.OTHER_PCS)
-
-    def test_shared_workflow_returns_if_it_is_no_faster(self):
-        self.warm_up(seconds=0.5)
-        modes = [self.run_image(seconds) for seconds in (0.5, 1.5, 0.5, 1.5, 1.5, 1.5, 1.0, 1.0)]
-        self.assertEqual(modes, [Mode.SHARED] * 6 + [Mode.OTHER_PCS] * 2)
-        self.assertRegex(self.read_tab()["returned"][0], "single images .* no faster 3 times")
-        self.post(events.RetryRequested())
-        self.assertEqual((self.run_image(), self.read_tab()["returned"]), (Mode.SHARED, []))
-
-    def test_workflow_with_an_untried_node_is_not_shared(self):
-        self.warm_up(seconds=0.5)
-        stack = {"lora": node("OtherStack", model=["model", 0]), "sampler": sampler(model=["lora", 0])}
-        self.assertEqual([self.run_image(), self.run_image(**stack)], [Mode.SHARED, Mode.OTHER_PCS])
-
-
-class WholeTimes(Images):
+class WholeTimes(Script):
     """A real Turn times the prompts, and the script is its dispatcher."""
-
-    SETTINGS = WITH_AGENTS
 
     def setUp(self):
         super().setUp()
@@ -73,7 +33,7 @@ class WholeTimes(Images):
         item = self.take_prompt(self.prompt(self.now), extra_data=extra_data)
         times = self.queues.begin(item.id, item.prompt, item.outputs)
         times.is_substituted = is_served
-        running = RunningPrompt(item, times, Replay(self, None) if is_served else None)
+        running = RunningPrompt(item, times, gpu="attic" if is_served else "")
         turn = Turn(self, Substituter(), None, None, running, {})
         self.post(events.TurnPlaced(is_delegated=is_served))
 
@@ -104,13 +64,6 @@ class WholeTimes(Images):
         self.assertFalse(self.state.switch.has_returned(plan_of(self.prompt(1, sampler=sampler(steps=40)))))
         self.report(events.RetryRequested())
         self.assertEqual((self.list_started(), self.read_tab()["returned"]), (["1"], []))
-
-    def test_shared_workflow_returns_by_its_whole_time(self):
-        self.configure(shares_images=True)
-        self.time_prompt(4, is_served=False)
-        self.warm_up(seconds=0.5)
-        self.assertEqual([len(self.time_prompt(8)) for _ in range(3)], [0, 0, 1])
-        self.assertIs(self.run_image(), Mode.OTHER_PCS)
 
     def test_only_warm_prompts_that_the_switch_has_moved_count_as_slow(self):
         self.assertEqual([self.time_prompt(60) for _ in range(4)], [[]] * 4, "there is no baseline")

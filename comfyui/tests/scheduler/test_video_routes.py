@@ -17,7 +17,7 @@ from comfyui.checking import rounding, verdict
 from comfyui.host import speed
 from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.options import Settings
-from comfyui.lookahead.core.placement import routing
+from comfyui.lookahead.core.placement import routing, situations
 from comfyui.lookahead.core.placement.routes import GroupDoubt
 from comfyui.lookahead.core.placement.switch import SAGE_NODE
 from comfyui.lookahead.core.timing.estimates import TOGETHER, Estimate, Estimates
@@ -57,7 +57,7 @@ class VideoRoutes(Videos):
     def place_next(self):
         """Begins a video on all GPUs together, and returns how they share it."""
         self.assertEqual(self.reach_turn().place, TOGETHER)
-        self.placement = self.ask(events.PlacementAsked(None, "", self.household), actions.Placed).placement
+        self.placement = self.ask(events.PlacementAsked(None, self.household), actions.Placed).placement
         return self.placement.sharing
 
     def test_the_first_video_is_timed_here_and_a_gain_of_a_sixth_moves_the_next(self):
@@ -136,16 +136,16 @@ class VideoRoutes(Videos):
 
 
 class Speed(Videos):
-    """attic has only its agent, which speed may choose for a video."""
+    GPU_FIELDS = {"accepts_guests": True}
 
     def test_an_agent_is_cold_again_after_its_idle_timeout(self):
-        self.estimates = estimate(8, Estimate(2, load_seconds=12))
-        self.seconds[ATTIC] = 2
-        for _ in range(2):
-            self.assertEqual(self.run_image(), HERE)
-            self.finish_idle_job()
-            self.assertEqual(self.run_image(), ATTIC)
-            self.wait(601)
+        self.estimates = estimate(8, 8, Estimate(2, load_seconds=12))
+        self.restore_local_time()
+        self.seconds[TOGETHER] = 2
+        self.assertEqual(self.run_images(2), [TOGETHER] * 2)
+        for seconds, setup_seconds in ((599, 0), (2, 12)):
+            self.wait(seconds)
+            self.assertEqual(situations.describe(self.state, self.state.latest).options[TOGETHER].timing[2], setup_seconds)
 
     def test_only_two_measurements_give_a_ratio(self):
         self.expect_times(24, 4)
@@ -270,7 +270,7 @@ class Speed(Videos):
             return self.prompt(0, lora=node("OtherStack", model=["model", 0]), sampler=patched)
 
         self.assertEqual([self.run_image(make()), self.run_image(make())], [ATTIC] * 2)
-        self.assertEqual([(job.purpose, job.is_direct) for job in self.list_sent()], [(Purpose.ROUTED, False)])
+        self.assertEqual([job.purpose for job in self.list_sent()], [Purpose.ROUTED] * 2)
 
     def test_the_counted_forwards_are_forecast(self):
         self.reach_turn()

@@ -44,17 +44,17 @@ def report_households(figures, ratios, limits):
 
 
 def run_queues(figures, seeds, variant):
-    print(f"{len(seeds)} households with free replays and steady speeds, two queues each")
+    print(f"{len(seeds)} households with free adoptions and steady speeds, two queues each")
     return report_households(figures, figures.compare(seeds, variant=variant), (1.0, 1.1, 1.03))
 
 
 def run_rough_queues(figures, seeds, variant):
-    print(f"{len(seeds)} households with replays, noise, slow steps, copies, pauses and losses, two queues each")
+    print(f"{len(seeds)} households with adoptions, noise, slow steps, copies, pauses and losses, two queues each")
     return report_households(figures, figures.compare(seeds, is_rough=True, variant=variant), NO_LIMITS)
 
 
 def run_evenings(figures, seeds, variant):
-    print(f"{len(seeds)} evenings with free replays and steady speeds, by their total waits")
+    print(f"{len(seeds)} evenings with free adoptions and steady speeds, by their total waits")
     return report_households(figures, figures.compare_evenings(seeds, variant), NO_LIMITS)
 
 

@@ -1,14 +1,14 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Plays the direct, relaying and guest children of a simulated household, and the agents behind them."""
+"""Plays the workers of a simulated household, and the children that prepare the guests' data."""
 
 import math
 
 from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.retries import failures
 from comfyui.lookahead.core.retries.failures import Failure
-from comfyui.lookahead.core.workers.job import ClusterFault, Purpose
+from comfyui.lookahead.core.workers.job import Purpose
 
 from .workflows import SAMPLER, find_prompt
 
@@ -34,7 +34,7 @@ JOB_FAILURES = {
     "out of memory": (Failure(failures.CHILD_MEMORY, "it lacks memory", "OutOfMemoryError"), SAMPLER),
     "lost connection": (LOST_GUEST, ""),
 }
-JOB_FAULTS = (*JOB_FAILURES, "crash", "hang", "more memory", "no key", "discarded result", "full disk", "refusal")
+JOB_FAULTS = (*JOB_FAILURES, "crash", "hang", "discarded result", "full disk", "refusal")
 
 
 class Children:
@@ -42,7 +42,7 @@ class Children:
         self.next_messages = {}  # By job: the time of its next message.
         self._world = world
         self._running = {}  # By the id of a child: its unfinished job, or None.
-        self._opened = {}  # By the name of a GPU in ComfyUI's PC: the id of its latest direct child. "" relays.
+        self._opened = {}  # By the name of a GPU in ComfyUI's PC: the id of its latest direct child. "" prepares data.
         self._with_process = set()  # The ids of all children that have been started.
         self._starting = set()  # The ids of children, as is the next.
         self._hanging = set()
@@ -58,8 +58,7 @@ class Children:
                 heartbeats = self._count_heartbeats(job.gpu)
                 return events.ChildStatus(cpu_seconds=0.0, guest_messages=heartbeats if self._has_guest(job) else None)
             is_working = (job is not None or child in self._starting) and child not in self._hanging
-            awaits_cluster = is_working and job is not None and not job.is_direct
-            return events.ChildStatus(awaits_cluster, cpu_seconds=now if is_working else 0.0)
+            return events.ChildStatus(cpu_seconds=now if is_working else 0.0)
 
         return {child: describe(child, job) for child, job in self._running.items()}
 
@@ -101,11 +100,11 @@ class Children:
         elif isinstance(action, actions.CancelJob):
             self._cancelled.add(action.job.id)
             # A direct child notices that only after its present step or load.
-            if (action.job.is_guest or not action.job.is_direct) and not self._is_deaf(action.job, action.child):
+            if action.job.is_guest and not self._is_deaf(action.job, action.child):
                 world.spawn(self._end_job(action.job, action.child), MESSAGE_SECONDS)
 
-    def freeze_relaying_start(self):
-        """Returns False if no relaying child is starting."""
+    def freeze_data_childs_start(self):
+        """Returns False if no guest's child is starting."""
         starting = {self._opened.get("")} & self._starting & self._running.keys()
         self._hanging |= starting
         return bool(starting)
@@ -218,8 +217,7 @@ class Children:
     def _prepare(self, job):
         fault = self._world.draw_fault("no answer", "no file", "no memory")
         if fault == "no memory":
-            is_full = job.purpose is Purpose.READINESS and not job.is_direct
-            return events.JobNotPrepared(job.id, "memory is short", is_gpu_full=is_full, needs_agent=job.is_direct)
+            return events.JobNotPrepared(job.id, "memory is short", is_refused=True)
         failure = Failure(failures.PREPARE, "a file is missing", "OSError") if fault == "no file" else None
         return events.JobNotPrepared(job.id, fault, failure) if fault else events.JobPrepared(job.id)
 
@@ -271,13 +269,9 @@ class Children:
             yield from self._end_job(job, child, Failure(failures.START, "its ComfyUI differs", ""))
         elif fault in JOB_FAILURES:
             failure, node = JOB_FAILURES[fault]
-            if not job.is_direct and fault == "lost connection":
-                world.post(events.AnswerReceived(job.id, 0, ClusterFault.OUTAGE))
             yield from self._end_job(job, child, failure, node if node in job.cut.prompt else "")
         elif job.purpose.is_for_prompt:
             reports = {
-                "more memory": events.JobMemoryRaised(job.id, 1 << 30),
-                "no key": events.ReplayNeeded(job.id, "an unknown patch"),
                 "discarded result": events.ResultDiscarded(job.id, "it needs tiles"),
                 "full disk": events.AnswerReceived(job.id, 0, storage_error="the disk is full"),
             }
@@ -299,7 +293,7 @@ class Children:
         prompt = find_prompt(job.item)
         work = world.household.time_work(gpu, prompt)
         steps = list(work.step_seconds)
-        process = GUEST if job.is_guest else child if job.is_direct else AGENT
+        process = GUEST if job.is_guest else child
         if load_seconds := world.begin_load(gpu, process, prompt.model):
             # The load outlasts a cancellation, but not its process.
             world.spawn(self._end_load(gpu, process, prompt.model), load_seconds)
@@ -327,6 +321,6 @@ class Children:
             yield DELIVERY_SECONDS, active
 
     def _end_load(self, gpu, process, model):
-        if process == AGENT or process in self._running or process == GUEST and gpu.name in self._guests_ready_at:
+        if process in self._running or process == GUEST and gpu.name in self._guests_ready_at:
             self._world.end_load(gpu, process, model)
         yield from ()

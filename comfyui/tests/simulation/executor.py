@@ -41,10 +41,10 @@ class Executor:
         self.is_executing = False
         self.is_interrupted = False
         self.must_empty_cache = False  # It is emptied before the next prompt.
-        self.lost_gpus = set()  # The core has ended the running prompt's requests to these.
         self._world = world
         self._cache = {}  # By the digest of the latest sampling: its place and its partner.
         self._item = None
+        self._is_required = False  # The running prompt has no fallback to ComfyUI.
         self._new_route = None  # Of the running prompt's second run.
         self._end = events.PromptEnded()
 
@@ -55,7 +55,6 @@ class Executor:
             began = world.now
             self.is_executing = True
             self.is_interrupted = False
-            self.lost_gpus = set()
             self._end = events.PromptEnded()
             yield from self._begin(prompt)
             try:
@@ -143,18 +142,14 @@ class Executor:
         if item.run_on:
             chosen = household.resolve(item.run_on)
             job = (yield from self._await_job(events.GPUChosen(chosen))) if chosen else None
-        obstacle = "its model was replaced" if job and not item.run_on and world.draw_fault("replaced model") else ""
-        if obstacle:
-            world.post(events.Noted("a model file was replaced, and is loaded again"))
-            job = None
-        placed = self._ask(events.PlacementAsked(job, obstacle, household))
+        placed = self._ask(events.PlacementAsked(job, household))
         placement = placed.placement
+        self._is_required = placed.route.is_required
         partner = dict(placed.partners).get(SAMPLER)
-        job = job if placement or not item.plan.moves else None
+        job = job if placement else None
         gpu = placement.gpu if placement else ""
-        has_replay = job is not None and not job.is_direct and bool(job.replay_reason)
         if job is not None:
-            world.post(events.TurnPlaced(job, job.gpu if has_replay else "", is_delegated=True))
+            world.post(events.TurnPlaced(job, is_delegated=True))
         else:
             world.post(events.TurnPlaced(None, gpu, is_delegated=bool(gpu)))
         self._note(is_substituted=bool(job or placement))
@@ -166,7 +161,7 @@ class Executor:
             return place
         has_replaced_partner = False
         if job is not None:
-            place, engine = yield from self._use_job(job, has_replay)
+            place, engine = yield from self._use_job(job)
         elif placement is not None:
             place, engine = yield from self._use_agents(gpu, placement.engine)
         elif partner is not None:
@@ -179,8 +174,6 @@ class Executor:
         self.partners[item.id] = partner
         self._cache = {digest: (place, partner)} if digest and not item.run_on else {}
         self._offer(item, item.plan.shareable)
-        if item.plan.mode is Mode.SHARED:
-            world.post(events.PartsFound(["the encoder"]))
         return place
 
     def _offer(self, item, nodes, is_of_running=True):
@@ -201,7 +194,7 @@ class Executor:
                 else:
                     self._offer(item, [node], is_of_running=False)
 
-    def _use_job(self, job, has_replay):
+    def _use_job(self, job):
         world = self._world
         began = world.now
         while not job.has_sampled:
@@ -210,25 +203,18 @@ class Executor:
                 return (yield from self._fall_back(f"{job.gpu} did not answer in time"))
             yield from self._poll(job)
         self._note(waited_seconds=world.now - began)
-        if has_replay and world.draw_fault("other text", "other file", "other patch", "other noise"):
-            self._note(has_wrong_job=True)
-            decision = self._ask(events.ForwardDiffered())
-            world.post(events.JobAbandoned(is_wrong=True))
-            if decision.choice is Choice.COMPUTE:
-                return (yield from self._fall_back(decision.reason))
-            return (yield from self._use_agents(job.gpu, Engine.AGENT, reports_steps=False))
-        if not has_replay and (fault := world.draw_fault("other data", "other key")):
+        if fault := world.draw_fault("other data", "other key"):
             self._note(has_wrong_job=fault == "other data")
             world.post(events.CallMissed("a call that differed from its job", has_other_data=fault == "other data"))
             world.post(events.JobAbandoned(is_wrong=fault == "other data"))
-            if fault == "other key" and job.is_direct and not job.is_guest:
+            if fault == "other key" and not job.is_guest:
                 world.post(events.RAMNeeded(job.gpu))
             return (yield from self._fall_back("its job cannot be used"))
         yield from self._sleep(world.household.adoption_seconds)
         self._note(has_hits=True)
-        return job.gpu, Engine.COMFYUI if job.is_direct else Engine.AGENT
+        return job.gpu, Engine.COMFYUI
 
-    def _use_agents(self, gpu, engine, reports_steps=True):
+    def _use_agents(self, gpu, engine):
         """gpu is empty for all GPUs together, which divide the forwards of each step."""
         world = self._world
         prompt = find_prompt(self._item)
@@ -246,12 +232,11 @@ class Executor:
             world.end_load(member, AGENT, prompt.model)
         for done, seconds in enumerate(work.step_seconds, 1):
             yield from self._sleep(seconds if gpu else seconds / speedup + SHARING_SECONDS)
-            while gpu and world.is_down(members[0]) and gpu not in self.lost_gpus:
+            while gpu and world.is_down(members[0]):
+                if world.is_reported_lost(members[0]) and not self._is_required:  # The coordinator fails the run.
+                    return (yield from self._fall_back(f"{gpu} is lost"))
                 yield from self._sleep(1.0)
-            if gpu in self.lost_gpus:
-                return (yield from self._fall_back(f"{gpu} is lost"))
-            if reports_steps:
-                world.post(events.StepMade(SAMPLER, done, len(work.step_seconds), gpus=names))
+            world.post(events.StepMade(SAMPLER, done, len(work.step_seconds), gpus=names))
         yield from self._sleep(work.tail_seconds)
         return gpu or TOGETHER, engine
 

@@ -17,13 +17,8 @@ FAULT_RATE = 0.1  # Of a faulty household.
 
 # A new setup stores these.
 DEFAULT = Settings(uses_other_gpus=True, route=AUTOMATIC, shares_images=True, divides_videos=True)
-AS_BEFORE = Settings(uses_other_gpus=True)
-VARIANTS = {
-    "default": DEFAULT,
-    "agent": dataclasses.replace(DEFAULT, allows_direct_jobs=False),
-    "as-before": AS_BEFORE,
-    "as-before-agent": dataclasses.replace(AS_BEFORE, allows_direct_jobs=False),
-}
+# In the variant agent, no GPU has a worker, so only split models leave ComfyUI.
+VARIANTS = {"default": DEFAULT, "agent": dataclasses.replace(DEFAULT, allows_direct_jobs=False)}
 
 
 class Model(NamedTuple):
@@ -47,7 +42,7 @@ class Prompt(NamedTuple):
     lora_strength: float = 0.0
     megapixels: float = 1.0
     has_generated_text: bool = False  # Only ComfyUI can compute that text.
-    has_showing_sampler: bool = False  # Only a replay of an agent's steps can serve it.
+    has_showing_sampler: bool = False  # A worker may refuse such a sampler.
     run_on: str = ""
 
 
@@ -145,7 +140,7 @@ def _draw_queue(draws, name, models):
 def draw(seed, is_rough=False, variant="default"):
     """Returns a household with 2 to 8 GPUs whose speeds differ by up to five times, and two queues.
 
-    It has free replays and steady speeds, unless it is rough. A rough one also has copies, pauses and losses.
+    It has free adoptions and steady speeds, unless it is rough. A rough one also has copies, pauses and losses.
     """
     draws = random.Random(seed)
     models = [_draw_model(draws, f"model {number}", is_rough) for number in range(draws.randint(1, 4))]

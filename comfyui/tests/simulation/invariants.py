@@ -8,6 +8,7 @@ import math
 
 from comfyui.lookahead.core import actions, events, options
 from comfyui.lookahead.core.gpus import Household
+from comfyui.lookahead.core.placement.routes import Cause, Engine
 from comfyui.lookahead.core.timing.estimates import TOGETHER
 from comfyui.lookahead.core.timing.forecast import HERE
 from comfyui.lookahead.core.workers.job import Purpose
@@ -26,7 +27,6 @@ QUESTIONS = {
     events.MemoryExhausted: (actions.RouteChosen, actions.Refusal),
     events.AnswerMissing: actions.Decision,
     events.RowsMissing: actions.Decision,
-    events.ForwardDiffered: actions.Decision,
 }
 OPTIONAL_REPLIES = {events.Tick: actions.FollowCopies, events.FreeRequested: actions.KeepModels}
 EXPLAINED = (actions.Decision, actions.StartChild, actions.StopChild, actions.CancelJob)
@@ -193,9 +193,7 @@ class Invariants:
         require(job.id not in self._job_ids, "each job has a new id")
         require(job.reason, "each job has a reason")
         require(self._is_usable(job.gpu), "a job goes only to a GPU that is present and not excluded")
-        require(
-            self._settings.allows_direct_jobs or not job.is_direct, "no direct job starts while that setting is off"
-        )
+        require(self._settings.allows_direct_jobs, "a GPU without a worker gets no job")
         if job.purpose.is_for_prompt and not job.purpose.is_awaited:
             require(self._settings.samples_ahead, "nothing is sampled ahead while that setting is off")
             require(self._settings.route != options.THIS_GPU, "This GPU only starts no job")
@@ -207,20 +205,19 @@ class Invariants:
         if job.needs_process or child in self._child_ids:
             require(child in self._children and child in self._ready, "a job goes only to a ready child")
         require(child not in self._sent, "a child has one job at a time")
-        opened = job.gpu if job.is_direct and not job.is_guest else ""
+        opened = "" if job.is_guest else job.gpu
         require(self._children.get(child, "") == opened, "a direct job and its child have the same GPU")
         others = [other for other in self._sent.values() if other.gpu == job.gpu and other.id not in self._cancelled]
         require(not others, "a GPU has one job at a time")
-        if not job.is_direct:
-            self.check_agents([job.gpu])
-        elif job.purpose is not Purpose.READINESS:
+        if job.purpose is not Purpose.READINESS:
             self._with_models.add(child)
         self._prepared.remove(job.id)
         self._sent[child] = job
 
-
     def _check_route(self, route):
         require(not route.gpu or route.is_required or self._is_usable(route.gpu), "a route leads to a usable GPU")
+        is_split = route.place != HERE and route.engine is Engine.AGENT
+        require(not is_split or route.cause is not Cause.SPEED, "speed alone chooses no split model for an image")
         if self._settings.route == options.THIS_GPU or not self._settings.uses_other_gpus:
             require(route.place == HERE, "a prompt stays in ComfyUI if the user has chosen that")
 

@@ -33,12 +33,13 @@ PHASES = {"idle": 0.0, "loading": 1.0, "sampling": 2.0, "decoding": 4.2}
 # These are the arguments of each scene.
 SLOWED_QUEUES = tuple(itertools.product(CHILDREN, (4, 20), (2.5, 4, 10), (2, 4, 6)))
 RESTARTS = tuple(itertools.product((1.0, 4.9), (0, 5, PAUSE_SECONDS)))
-FREEZES = tuple(  # Speed alone gives no image to an agent.
-    case for case in itertools.product(PROCESSES, ROUTES, PHASES) if case[:2] != ("agent", "faster GPU")
+FREEZES = (
+    *itertools.product(CHILDREN, ROUTES, PHASES),
+    *itertools.product(["agent"], ("menu", "Run on", "picked image"), PHASES),  # Only these give it a split model.
 )
 FROZEN_STARTS = (
     *(("direct child", route, "starting") for route in ROUTES),
-    *(("guest", route, "relaying child starts") for route in ROUTES),
+    *(("guest", route, "data child starts") for route in ROUTES),
 )
 FROZEN_GUEST_STARTS = tuple(("guest", route, "starting") for route in ROUTES)
 CRASHES = tuple(itertools.product(CHILDREN, ("queue", "menu"), ("starting", "sampling")))
@@ -134,7 +135,7 @@ def play_freeze(process, route, phase):
     """Freezes the process on the other GPU while prompts need it."""
     world = make_world(process, 0.5)
     prompts = _prepare_route(world, route)
-    if phase == "relaying child starts":
+    if phase == "data child starts":
         prompts = [prompt._replace(text=PACK_TEXT) for prompt in prompts]
     if phase not in PHASES:
         world.rest()
@@ -143,8 +144,8 @@ def play_freeze(process, route, phase):
     notices = []
 
     def freeze_and_watch():
-        if phase == "relaying child starts":
-            while not world.children.freeze_relaying_start():
+        if phase == "data child starts":
+            while not world.children.freeze_data_childs_start():
                 yield WATCH_SECONDS
         else:
             yield from _await_start(world) if phase == "starting" else [PHASES[phase]]
@@ -183,7 +184,7 @@ def play_crash(process, route, phase):
         crash_time = world.now
         first = len(world.actions)
         world.children.crash(world.find_gpu(OTHER_GPU))
-        while not any(map(_is_finished_direct_job, world.actions[first:])):
+        while not any(map(_is_finished_job, world.actions[first:])):
             yield WATCH_SECONDS
         recoveries.append(world.now - crash_time)
 
@@ -192,6 +193,6 @@ def play_crash(process, route, phase):
     return min(recoveries, default=math.inf)
 
 
-def _is_finished_direct_job(action):
+def _is_finished_job(action):
     job = action.job if isinstance(action, actions.SendJob) else None
-    return job is not None and job.is_direct and job.purpose.is_for_prompt and job.has_sampled
+    return job is not None and job.purpose.is_for_prompt and job.has_sampled

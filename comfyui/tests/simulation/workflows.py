@@ -58,7 +58,7 @@ class Plans:
         self._items = {}  # By prompt: the version of the rules, and the item.
 
     def find(self, prompt, state, is_shared=None):
-        """is_shared is None before the prompt's turn."""
+        """is_shared is None before the prompt's turn, and then keeps the present plan."""
         version, item = self._items.get(prompt, (None, None))
         if version != state.plan_version or is_shared not in (None, item.plan.mode is Mode.SHARED):
             item = _make_item(prompt, item.prompt if item else make_nodes(prompt), state, is_shared)
@@ -67,9 +67,9 @@ class Plans:
 
 
 @functools.lru_cache(MAX_PLANS)
-def _make_plan(prompt, mode, refused_loaders, failing_classes):
+def _make_plan(prompt, mode, failing_classes):
     """Plans are immutable, so all households share them."""
-    return planner.make_plan(make_nodes(prompt), ["save"], CATALOG, mode, refused_loaders, failing_classes)
+    return planner.make_plan(make_nodes(prompt), ["save"], CATALOG, mode, failing_classes)
 
 
 def _make_item(prompt, nodes, state, is_shared):
@@ -78,12 +78,11 @@ def _make_item(prompt, nodes, state, is_shared):
     without_times = prompt._replace(model=Model(model.name, model.steps, forwards_per_step=model.forwards_per_step))
 
     def make_plan(mode):
-        return _make_plan(without_times, mode, rules.refused_loaders, rules.failing_classes)
+        return _make_plan(without_times, mode, rules.failing_classes)
 
     plan = make_plan(Mode.OTHER_PCS if rules.uses_other_gpus or prompt.run_on else Mode.EXPLICIT)
-    if plan.mode is Mode.OTHER_PCS and not prompt.run_on:
-        if is_shared or is_shared is None and state.switch.is_shared(plan):
-            plan = make_plan(Mode.SHARED)
+    if plan.mode is Mode.OTHER_PCS and not prompt.run_on and is_shared:
+        plan = make_plan(Mode.SHARED)
     return Queued(prompt.id, 0, nodes, plan, {"prompt": prompt, RUN_ON_KEY: prompt.run_on}, ["save"])
 
 

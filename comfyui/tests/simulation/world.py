@@ -203,6 +203,12 @@ class World:
     def is_down(self, gpu):
         return gpu.find_outage(self.now - self._queue_start) is not None
 
+    def is_reported_lost(self, gpu):
+        """Returns whether the coordinator knows of a GPU's outage."""
+        elapsed = self.now - self._queue_start
+        outage = gpu.find_outage(elapsed)
+        return outage is not None and (outage.is_pause or elapsed > outage.start + DETECTION_SECONDS)
+
     def freeze(self, gpu):
         """Stops the process that computes on a GPU. To the cluster, a frozen agent is a lost PC."""
         if self.settings.allows_direct_jobs:
@@ -267,7 +273,7 @@ class World:
         self.read_queue()
         statuses = self.children.read_statuses()
         shortage = "its RAM is full" if len(self.children.list_processes()) >= self.household.max_children else ""
-        checks = [check for check in self.checks.values() if check and not self.settings.allows_direct_jobs]
+        checks = [check for check in self.checks.values() if check]
         quiet_seconds = QUIET_SHARE * (self.now - self._last_news)
         tick = events.Tick(statuses, checks, shortage, starting_guests=self.children.read_starting_guests())
         for reply in self.post(tick):
@@ -278,12 +284,9 @@ class World:
 
     def _read_gpu(self, gpu):
         """Returns the arguments of _describe_gpu."""
-        elapsed = self.now - self._queue_start
-        outage = gpu.find_outage(elapsed)
-        is_absent = outage is not None and (outage.is_pause or elapsed > outage.start + DETECTION_SECONDS)
         has_agents_model = self.loaded.get(gpu.name, (None,))[0] == AGENT
         equals_own = self._rated_slowdowns[gpu.name] == self._rated_slowdowns[self.household.gpus[0].name]
-        return gpu.name, gpu.is_local, is_absent, has_agents_model, equals_own
+        return gpu.name, gpu.is_local, self.is_reported_lost(gpu), has_agents_model, equals_own
 
     def _estimate(self, action):
         """The coordinator knows each GPU's general speed, but not how well it suits a model."""
@@ -307,8 +310,6 @@ class World:
         elif isinstance(action, actions.ReadEstimates):
             estimates = Estimates() if self.draw_fault("no estimates") else self._estimate(action)
             self.post_later(ESTIMATE_SECONDS, events.EstimatesRead(action.subject, estimates))
-        elif isinstance(action, actions.FailForwards):
-            self.executor.lost_gpus.add(action.gpu)
         elif isinstance(action, actions.SaveTimes):
             self.stored_times = action.times
         elif isinstance(action, actions.FreeGPU):
@@ -317,7 +318,5 @@ class World:
             self.unload(AGENT)
         elif isinstance(action, actions.FailCheck):
             self.checks[action.subject] = None
-        elif isinstance(action, actions.ReleaseDemoModel) and self.draw_fault("no answer", "an error"):
-            self.post_later(1.0, events.DemoModelNotReleased(action.gpu))
         else:
             self.children.carry_out(action)

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Which GPU keeps a prompt after a miss, and which one keeps its child if the RAM is short."""
+"""Which GPU keeps its child if the RAM is short."""
 
 from scripted import make_gpu
 
@@ -10,30 +10,6 @@ from comfyui.lookahead.core.gpus import Household
 from comfyui.lookahead.core.timing.estimates import Estimate, Estimates
 from comfyui.lookahead.core.timing.forecast import HERE
 from scheduler.test_routes import ATTIC, Routes
-
-
-class MissOnSlowGPU(Routes):
-    GPU_FIELDS = {"accepts_guests": True}
-
-    def setUp(self):
-        super().setUp()
-        self.expect_times(8, 80)
-        for route in ("here", ATTIC):
-            self.configure(route=route)
-            self.run_image()
-        self.run_image(self.prompt(1))
-        self.run_image()
-
-    def decide_after_miss(self, nodes=None):
-        self.assertEqual(self.reach_turn(nodes).gpu, ATTIC)
-        return self.ask(events.ForwardDiffered(), actions.Decision).choice
-
-    def test_a_chosen_gpu_keeps_the_prompt(self):
-        self.assertIs(self.decide_after_miss(), actions.Choice.USE_JOB)
-
-    def test_the_gpu_of_a_picked_image_keeps_the_prompt(self):
-        self.configure()
-        self.assertIs(self.decide_after_miss(self.prompt(1)), actions.Choice.USE_JOB)
 
 
 class RAMForTwoChildren(Routes):
