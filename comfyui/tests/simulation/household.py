@@ -17,13 +17,8 @@ FAULT_RATE = 0.1  # Of a faulty household.
 
 # A new setup stores these.
 DEFAULT = Settings(uses_other_gpus=True, route=AUTOMATIC, shares_images=True, divides_videos=True)
-AS_BEFORE = Settings(uses_other_gpus=True)
-VARIANTS = {
-    "default": DEFAULT,
-    "agent": dataclasses.replace(DEFAULT, allows_direct_jobs=False),
-    "as-before": AS_BEFORE,
-    "as-before-agent": dataclasses.replace(AS_BEFORE, allows_direct_jobs=False),
-}
+# In the variant agent, no GPU has a worker, so only split models leave ComfyUI.
+VARIANTS = {"default": DEFAULT, "agent": dataclasses.replace(DEFAULT, allows_direct_jobs=False)}
 
 
 class Model(NamedTuple):
@@ -47,7 +42,7 @@ class Prompt(NamedTuple):
     lora_strength: float = 0.0
     megapixels: float = 1.0
     has_generated_text: bool = False  # Only ComfyUI can compute that text.
-    has_showing_sampler: bool = False  # Only a replay of an agent's steps can serve it.
+    has_showing_sampler: bool = False  # A worker may refuse such a sampler.
     run_on: str = ""
 
 
@@ -90,7 +85,7 @@ class Household:
     seed: int = 0  # Of the faults.
     fault_rate: float = 0.0  # The probability of a fault in each child's start, job and prompt. The user also clicks.
     noise: float = 0.0  # The standard deviation of the logarithm of each step's time.
-    replay_seconds: float = 0.0
+    adoption_seconds: float = 0.0
     slow_step_seconds: float = 0.0  # They are added to the second step of a job that has loaded its model.
     max_waiting: float = math.inf  # The client keeps at most so many prompts waiting in ComfyUI.
     forecast_error: float = 1.0  # The coordinator's forecasts are this multiple of the real times, on all GPUs.
@@ -145,7 +140,7 @@ def _draw_queue(draws, name, models):
 def draw(seed, is_rough=False, variant="default"):
     """Returns a household with 2 to 8 GPUs whose speeds differ by up to five times, and two queues.
 
-    It has free replays and steady speeds, unless it is rough. A rough one also has copies, pauses and losses.
+    It has free adoptions and steady speeds, unless it is rough. A rough one also has copies, pauses and losses.
     """
     draws = random.Random(seed)
     models = [_draw_model(draws, f"model {number}", is_rough) for number in range(draws.randint(1, 4))]
@@ -162,7 +157,7 @@ def draw(seed, is_rough=False, variant="default"):
     household = Household(gpus, queues, settings=VARIANTS[variant], seed=seed)
     if is_rough:
         household.noise = draws.uniform(0.02, 0.2)
-        household.replay_seconds = draws.uniform(0.05, 0.6)
+        household.adoption_seconds = draws.uniform(0.05, 0.6)
         household.slow_step_seconds = draws.uniform(0, 5)
         for gpu in gpus[1:]:
             if draws.random() < 0.3:
