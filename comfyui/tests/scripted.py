@@ -126,7 +126,7 @@ class Script(unittest.TestCase):
                 return reply
             self.now += 0.1
 
-    def find_item(self, entry, is_shared=False):
+    def find_item(self, entry, is_shared=None):
         return self.plans.find(entry, self.state.plan_rules, is_shared)
 
     def read_queue(self):
