@@ -33,7 +33,7 @@ from ..protocol import payload
 from ..reasons import Reason
 from ..variables import labels
 from ..variables.usage import OwnVariables, Usage
-from .replay import INTERRUPT_SECONDS
+from .job_reader import INTERRUPT_SECONDS
 
 log = logging.getLogger("distorch")
 
