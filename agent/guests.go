@@ -8,7 +8,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"strings"
 
 	"github.com/distorch/distorch/agent/device"
 	"github.com/distorch/distorch/agent/internal/guest"
@@ -59,24 +58,21 @@ func (a *Agent) newGuestHost() *guest.Host {
 }
 
 // checkGuestDevice implements guest.Config.CheckDevice. A lost device is allowed, because a child opens it by itself.
-func (a *Agent) checkGuestDevice(device string) (uuid string, err error) {
+func (a *Agent) checkGuestDevice(device string) (*guest.GPU, error) {
 	node := a.cfg.Credentials.Self().Name
 	if !a.registered.Load() {
-		return "", &guest.Error{Code: guest.Busy, Message: node + " is still starting; try again later"}
+		return nil, &guest.Error{Code: guest.Busy, Message: node + " is still starting; try again later"}
 	}
 	for _, f := range a.announced.Load().GetProblems() {
 		if problems.IsAboutProtocol(f) {
-			return "", &guest.Error{Code: guest.Busy, Message: f.GetText() + "; " + f.GetMend()}
+			return nil, &guest.Error{Code: guest.Busy, Message: f.GetText() + "; " + f.GetMend()}
 		}
 	}
 	u, err := a.findDevice(device)
 	if err != nil {
-		return "", &guest.Error{Code: guest.NotFound, Message: node + ": " + err.Error()}
+		return nil, &guest.Error{Code: guest.NotFound, Message: node + ": " + err.Error()}
 	}
-	if !strings.HasPrefix(u.info.UUID, "GPU-") {
-		return "", nil
-	}
-	return u.info.UUID, nil
+	return guest.DescribeGPU(string(u.info.ID), u.info.Kind, u.info.Model, u.info.UUID), nil
 }
 
 // checkUnused implements guest.Config.CheckUnused.

@@ -70,10 +70,11 @@ func (c *Coordinator) sendChildren(ctx context.Context, n *pb.NodeRecord, childr
 }
 
 // findDeviceByUUID returns the name of a node's device, or "". PyTorch omits the prefix that nvidia-smi prints.
+// The device's name stands for a UUID that is missing or not unique.
 func findDeviceByUUID(n *pb.NodeRecord, uuid string) string {
 	normalise := func(uuid string) string { return strings.TrimPrefix(strings.ToLower(uuid), "gpu-") }
 	for _, d := range n.GetDevices() {
-		if uuid != "" && normalise(d.GetUuid()) == normalise(uuid) {
+		if uuid != "" && (normalise(d.GetUuid()) == normalise(uuid) || d.GetName() == uuid) {
 			return d.GetName()
 		}
 	}

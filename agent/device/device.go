@@ -22,6 +22,9 @@ type Memory struct {
 	Available tensor.Bytes // can be allocated now without making the system swap
 	// Uncommittable is free RAM beyond Available, which Windows cannot allocate because its page file is too small.
 	Uncommittable tensor.Bytes
+	// Committable is the further memory that Windows can commit, which GPU memory needs too. It is 0 on other systems,
+	// and at least 1 on Windows.
+	Committable tensor.Bytes
 }
 
 // RAM reads the machine's memory and the control group's limit.

@@ -52,5 +52,5 @@ func (m memoryStatusEx) memory(pageFiles []string, free func(drive string) tenso
 	}
 	size := tensor.Bytes(m.totalPage) - total // totalPage is the commit limit: RAM plus page files
 	commit := tensor.Bytes(m.availPage) + max(0, min(maxSize-size, diskSpace))
-	return Memory{Total: total, Available: min(available, commit), Uncommittable: max(0, available-commit)}
+	return Memory{Total: total, Available: min(available, commit), Uncommittable: max(0, available-commit), Committable: max(1, commit)}
 }

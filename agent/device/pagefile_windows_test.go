@@ -16,13 +16,13 @@ func TestCommitLimitBoundsFreeRAM(t *testing.T) {
 	}
 	for file, gib := range map[string]tensor.Bytes{
 		``:                          5,
-		`?:\pagefile.sys`:           20,
-		`C:\pagefile.sys 0 0`:       20,
+		`?:\pagefile.sys`:           97,
+		`C:\pagefile.sys 0 0`:       97,
 		`C:\pagefile.sys 4096 4096`: 5,
 		`C:\pagefile.sys 4096 8192`: 9,
 		`D:\pagefile.sys 0 0`:       6,
 	} {
-		want := Memory{Total: 32 << 30, Available: gib << 30, Uncommittable: (20 - gib) << 30}
+		want := Memory{Total: 32 << 30, Available: min(20, gib) << 30, Uncommittable: max(0, 20-gib) << 30, Committable: gib << 30}
 		if got := status.memory([]string{file}, free); got != want {
 			t.Errorf("%q: %+v, want %+v", file, got, want)
 		}

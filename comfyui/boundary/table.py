@@ -264,6 +264,8 @@ _SWITCH_HOOKS = [
     *declare(Feature.LOOKAHEAD, Use.REPLACED, "a direct child observes its nodes", "torch", "manual_seed optional"),
     *declare(Feature.LOOKAHEAD, Use.REPLACED, "a direct child observes its nodes", "torch.cuda",
         "reset_peak_memory_stats optional"),
+    *declare(Feature.LOOKAHEAD, Use.REPLACED, "a direct child observes its nodes", "torch.xpu",
+        "reset_peak_memory_stats optional"),
     *declare(Feature.LOOKAHEAD, Use.READ, "a direct child tests it", "comfy.ldm.modules.attention",
         "optimized_attention(...)"),
     *declare(Feature.LOOKAHEAD, Use.READ, "the built-in check covers the types that a GPU computes in", _MANAGEMENT,

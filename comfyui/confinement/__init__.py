@@ -25,13 +25,16 @@ __all__ = ["Denied", "ExemptFiles", "JobThread", "ReadLimits", "Tuning", "confin
 # Each of these variables names a folder that a library writes to, mostly for compiled kernels.
 CACHE_VARIABLES = (
     tuning.VARIABLE,
+    "AMD_COMGR_CACHE_DIR",
     "CUDA_CACHE_PATH",
     "CUPY_CACHE_DIR",
     "MIOPEN_CUSTOM_CACHE_DIR",
     "MIOPEN_USER_DB_PATH",
     "MPLCONFIGDIR",
+    "NEO_CACHE_DIR",
     "NUMBA_CACHE_DIR",
     "PYTORCH_KERNEL_CACHE_PATH",
+    "SYCL_CACHE_DIR",
     "TORCH_EXTENSIONS_DIR",
     "TORCHINDUCTOR_CACHE_DIR",
     "TRITON_CACHE_DIR",

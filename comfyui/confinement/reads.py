@@ -29,9 +29,10 @@ from . import audit, linux, selftest
 
 # Patterns of the system's libraries, of the GPU driver's files, and of the settings that libraries read.
 SYSTEM_PATHS = (
-    *"/usr /lib /lib32 /lib64 /sys /nix/store /gnu/store /opt/cuda* /opt/nvidia* /opt/rocm* /run/nvidia*".split(),
+    *"/usr /lib /lib32 /lib64 /sys /nix/store /gnu/store /run/nvidia*".split(),
+    *(f"/opt/{name}" for name in "cuda* nvidia* rocm* amdgpu* intel/oneapi".split()),
     *(f"/etc/{name}" for name in "ld.so.cache localtime nsswitch.conf passwd group os-release".split()),
-    *(f"/etc/{name}" for name in "fonts mime.types nvidia".split()),
+    *(f"/etc/{name}" for name in "fonts mime.types nvidia OpenCL".split()),
     *(f"/proc/{name}" for name in "self driver sys devices modules filesystems version cpuinfo loadavg".split()),
     *(f"/proc/{name}" for name in "stat uptime meminfo swaps vmstat zoneinfo".split()),
     *linux.DEVICES,

@@ -12,12 +12,15 @@ from __future__ import annotations
 import functools
 import ipaddress
 import logging
+import math
 import os
 import socket
 import threading
 import time
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple
+
+import psutil
 
 from .. import connection
 from ..client import Client
@@ -28,6 +31,7 @@ REFRESH_SECONDS = 30.0  # an agent may start after ComfyUI
 RETRY_SECONDS = 3.0  # while the coordinator or this machine's agent may be starting
 AGENT_START_SECONDS = 300.0  # after connecting, for which an absent node may turn out to be this machine's
 TIMEOUT_SECONDS = 4.0
+COMMIT_SECONDS = 60.0  # An older reading of the commit limit is ignored.
 
 log = logging.getLogger("distorch")
 
@@ -43,6 +47,12 @@ def own_address(host: str) -> bool:
     return True
 
 
+class _CommitReading(NamedTuple):
+    at: float
+    free_bytes: int
+    available_ram_bytes: int
+
+
 class Machine:
     """This machine in one cluster. Its methods may be called from any thread."""
 
@@ -55,6 +65,7 @@ class Machine:
         self.describe_comfyui: Callable[[], dict[str, Any]] = dict
         self._comfyui: dict[str, Any] = {}
         self._reported_comfyui: dict[str, Any] = {}
+        self._commit: _CommitReading | None = None
         self._clock = clock
         self._lock = threading.Lock()
         self._client: Client | None = None
@@ -78,6 +89,23 @@ class Machine:
             return self._was_own_address(str(node.get("name")), str(ipaddress.ip_address(host.strip("[]"))))
         except ValueError:  # a host name
             return bool(host) and own_address(host)
+
+    def note_commit(self, listed: Iterable[dict[str, Any]]) -> None:
+        """Keeps this machine's commit limit from the nodes that /v1/nodes has just listed."""
+        for node in listed:
+            if node.get("committable_bytes") and self.is_local(node):
+                self._commit = _CommitReading(self._clock(), node["committable_bytes"], psutil.virtual_memory().available)
+
+    def estimate_free_commit(self) -> float:
+        """Returns the further bytes that Windows can commit, or infinity if no limit is known.
+
+        GPU memory counts too, because Windows may have to page it out. RAM that was taken since the reading is deducted.
+        """
+        reading = self._commit
+        if reading is None or self._clock() - reading.at > COMMIT_SECONDS:
+            return math.inf
+        taken_bytes = max(0, reading.available_ram_bytes - psutil.virtual_memory().available)
+        return float(max(0, reading.free_bytes - taken_bytes))
 
     def start_reporting(self, find_client: Callable[[], Client]) -> None:
         """Starts a thread that reports as soon as a connection exists, so that no prompt has to come first."""

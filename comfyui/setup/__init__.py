@@ -9,5 +9,5 @@ manager, and marker records that the manager starts with ComfyUI. routes serves 
 guard recognises the owner with local_proxy, or by a code that owner_codes prints with terminal. line_question asks the
 owner about another cluster. demo_weights reads the demo model.
 updates detects an outdated program, and install_steps words the command that installs the right one.
-gpu_count decides whether the PC can help itself, and visibility keeps ComfyUI's choice of a GPU from the manager.
+visibility keeps ComfyUI's choice of a GPU from the manager.
 """

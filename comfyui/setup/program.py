@@ -17,11 +17,14 @@ import re
 import subprocess
 import sys
 
+import torch
+
 from ..host import bundle, installed, wheel
 from ..host.job_object import CREATION_FLAGS
 from . import install_steps, visibility
 
 MANIFEST = "program.json"
+NVIDIA = "nvidia"  # With it, --print-gpus asks the driver.
 INSTALL_SECONDS = 120.0  # a virus scanner may first read the whole program
 # The program refuses variables that are not its settings.
 PACK_VARIABLES = ("DISTORCH_CONNECTION", "DISTORCH_LOCAL_NODES", "DISTORCH_WAIT_MINUTES")
@@ -132,7 +135,7 @@ def _find_installed(cause_if_absent: str) -> Program:
     raise NotInstalled(what, advise_installing())
 
 
-def run(*arguments: str) -> subprocess.CompletedProcess[bytes]:
+def run(*arguments: str, environment: dict[str, str] | None = None) -> subprocess.CompletedProcess[bytes]:
     """Verifies the program, and runs it to its end. Raises SetupError if it cannot run."""
     found = find()
     path = found.path
@@ -146,7 +149,7 @@ def run(*arguments: str) -> subprocess.CompletedProcess[bytes]:
             [str(path), *arguments],
             stdin=subprocess.DEVNULL,
             capture_output=True,
-            env=make_environment(),
+            env=make_environment() if environment is None else environment,
             timeout=INSTALL_SECONDS,
             creationflags=CREATION_FLAGS,
         )
@@ -175,7 +178,30 @@ def install_copy() -> str:
 
 
 def make_environment() -> dict[str, str]:
+    return visibility.replace_numbers(_widen_environment(), lambda: _list_gpus(NVIDIA))
+
+
+def _widen_environment() -> dict[str, str]:
     return visibility.widen({name: value for name, value in os.environ.items() if name not in PACK_VARIABLES})
+
+
+def count_gpus() -> int:
+    """Returns the number of discrete GPUs that this PyTorch supports, or 0 if it is unknown.
+
+    It includes those that ComfyUI hides from itself. Without NVIDIA's tools it takes seconds.
+    """
+    if not (torch.version.cuda or torch.version.hip or getattr(torch.version, "xpu", None)):
+        return 0
+    return len((torch.version.cuda and _list_gpus(NVIDIA)) or _list_gpus(sys.executable))
+
+
+def _list_gpus(source: str) -> list[str]:
+    """Returns the UUIDs or names of the GPUs that the program finds, or [] if it cannot run."""
+    try:
+        done = run("setup", "--print-gpus", source, environment=_widen_environment())
+    except SetupError:  # The first click reports it.
+        return []
+    return done.stdout.decode(errors="replace").split()
 
 
 def redact(output: bytes) -> str:

@@ -21,7 +21,7 @@ from typing import Any
 
 from .. import connection
 from ..host import user_settings
-from . import data_dirs, gpu_count, line_question, marker, program, screens, switch, updates
+from . import data_dirs, line_question, marker, program, screens, switch, updates
 from .marker import Marker
 from .pipe import Manager, Reply
 from .program import Crash, NotInstalled, SetupError
@@ -122,7 +122,7 @@ class Supervisor:
     @functools.cached_property
     def _gpu_count(self) -> int:
         """The GPUs are counted when the tab first needs them, so that ComfyUI's start does not wait for that."""
-        return gpu_count.count_gpus(program.make_environment())
+        return program.count_gpus()
 
     def _find_screen(self) -> Screen:
         screen = self._choose_screen()

@@ -11,11 +11,9 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 import torch
-
-from . import gpu_count
 
 CUDA = "CUDA_VISIBLE_DEVICES"
 HIP = "HIP_VISIBLE_DEVICES"
@@ -40,10 +38,7 @@ def widen(environment: Mapping[str, str]) -> dict[str, str]:
     hidden = {*_list_variables_of_flags(), SET_BY_COMFYUI}
     if environment.get(CUDA) == environment.get(SET_BY_COMFYUI):
         hidden.add(CUDA)
-    widened = {name: value for name, value in environment.items() if name not in hidden}
-    if widened.get(CUDA) and (uuids := _list_visible_uuids()):
-        widened[CUDA] = ",".join(uuids)
-    return widened
+    return {name: value for name, value in environment.items() if name not in hidden}
 
 
 def _list_variables_of_flags() -> list[str]:
@@ -60,14 +55,15 @@ def _list_variables_of_flags() -> list[str]:
     return names
 
 
-def _list_visible_uuids() -> list[str]:
-    """Returns the UUIDs of ComfyUI's NVIDIA GPUs, or [] unless the driver lists them all.
+def replace_numbers(environment: Mapping[str, str], list_nvidia_uuids: Callable[[], list[str]]) -> dict[str, str]:
+    """Returns a widened environment that names the user's NVIDIA GPUs by their UUIDs, if the driver lists them all.
 
     By default CUDA numbers GPUs by speed, and the agent numbers them by PCI address. A number could therefore select
     a GPU that the user has excluded.
     """
-    if not torch.cuda.is_initialized():
-        return []
-    devices = map(torch.cuda.get_device_properties, range(torch.cuda.device_count()))
-    uuids = [f"GPU-{getattr(device, 'uuid', '')}" for device in devices]
-    return uuids if set(uuids) <= set(gpu_count.list_nvidia_uuids()) else []
+    if environment.get(CUDA) and torch.cuda.is_initialized():
+        devices = map(torch.cuda.get_device_properties, range(torch.cuda.device_count()))
+        uuids = [f"GPU-{getattr(device, 'uuid', '')}" for device in devices]
+        if uuids and set(uuids) <= set(list_nvidia_uuids()):
+            return {**environment, CUDA: ",".join(uuids)}
+    return dict(environment)

@@ -48,6 +48,9 @@ type nodeView struct {
 	DirectJobs      string    `json:"direct_jobs,omitempty"` // for the calling client
 	ConfinesGuests  bool      `json:"confines_guests,omitempty"`
 	AllowsAllNodes  bool      `json:"allows_all_nodes,omitempty"`
+
+	// CommittableBytes is the further memory that Windows can commit now, if the node runs in this coordinator's process.
+	CommittableBytes int64 `json:"committable_bytes,omitempty"`
 }
 
 type linkView struct {
@@ -106,6 +109,9 @@ func (s *Server) nodes(w http.ResponseWriter, r *http.Request, c Client) error {
 		}
 		if n.Record.Id == local {
 			v.CoordinatorHost, _ = os.Hostname() // clients also compare addresses
+			if s.cfg.ReadCommittable != nil {
+				v.CommittableBytes = s.cfg.ReadCommittable()
+			}
 		}
 		for _, d := range n.Record.Lost {
 			lost := deviceView{Name: d.Name, Kind: d.Kind, Model: d.Model, Class: []string{}, Lost: d.Reason, OtherUse: d.OtherUse}

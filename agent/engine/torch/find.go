@@ -159,6 +159,8 @@ type Found struct {
 	UUID   string // the driver's own: "GPU-…"
 	Memory tensor.Bytes
 	Arch   string
+	// IsIntegrated is set for a GPU that is a part of the processor.
+	IsIntegrated bool
 	// BF16Via is the dtype in which a GPU without bf16 units multiplies bf16 values: f16 or f32. It is
 	// empty for other devices.
 	BF16Via string
@@ -185,6 +187,7 @@ func (w *worker) info() Info {
 	out := Info{Python: python, Version: h.Torch, Runtime: h.Runtime, Archs: h.Archs}
 	for _, d := range h.Devices {
 		f := Found{ID: engine.DeviceID(d.ID), Kind: d.Kind, Model: d.Name, UUID: d.UUID, Memory: tensor.Bytes(d.Memory), Arch: d.Arch}
+		f.IsIntegrated = d.Shared || d.Integrated
 		_, f.BF16Via, _ = strings.Cut(d.DTypes[tensor.BF16.String()], "/via-")
 		if d.Lacks != "" {
 			f.Missing = archError(python, h, d)

@@ -85,8 +85,8 @@ type Config struct {
 	// RAMReserve raises the available RAM below which no child runs.
 	RAMReserve tensor.Bytes
 
-	// CheckDevice returns the UUID of a device's GPU, or an *Error if the device is unknown.
-	CheckDevice func(device string) (uuid string, err error)
+	// CheckDevice returns a device's GPU, or nil for a CPU. It returns an *Error if the device is unknown.
+	CheckDevice func(device string) (*GPU, error)
 	// CheckUnused returns an *Error if a stage uses a known device. Like CheckDevice, it is called under the lock that
 	// Stop takes, and must not block.
 	CheckUnused func(device string) error
@@ -134,36 +134,36 @@ func (h *Host) CheckConsent(client string) error {
 	return nil
 }
 
-// acquire makes a session the owner of its device, and returns the GPU's UUID. It first ends the same client's earlier
+// acquire makes a session the owner of its device, and returns its GPU, if any. It first ends the same client's earlier
 // child there, or any child on standby.
-func (h *Host) acquire(ctx context.Context, s *session) (uuid string, err error) {
+func (h *Host) acquire(ctx context.Context, s *session) (*GPU, error) {
 	for {
-		uuid, previous, err := h.tryAcquire(s)
+		gpu, previous, err := h.tryAcquire(s)
 		if err != nil || previous == nil {
-			return uuid, err
+			return gpu, err
 		}
 		previous.stop(&Error{Replaced, "another stream was opened to " + s.device})
 		select {
 		case <-previous.released:
 		case <-ctx.Done():
-			return "", context.Cause(ctx)
+			return nil, context.Cause(ctx)
 		}
 	}
 }
 
 // tryAcquire is acquire, but returns the earlier session instead of waiting for it.
-func (h *Host) tryAcquire(s *session) (uuid string, previous *session, err error) {
+func (h *Host) tryAcquire(s *session) (gpu *GPU, previous *session, err error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if h.paused[s.device] {
-		return "", nil, h.describePause(s.device)
+		return nil, nil, h.describePause(s.device)
 	}
-	if uuid, err = h.cfg.CheckDevice(s.device); err != nil {
-		return "", nil, err
+	if gpu, err = h.cfg.CheckDevice(s.device); err != nil {
+		return nil, nil, err
 	}
 	if !s.isOnStandby {
 		if err := h.cfg.CheckUnused(s.device); err != nil {
-			return "", nil, err
+			return nil, nil, err
 		}
 	}
 	previous = h.children[s.device]
@@ -171,12 +171,12 @@ func (h *Host) tryAcquire(s *session) (uuid string, previous *session, err error
 	case previous == nil:
 		h.children[s.device] = s
 	case s.isOnStandby:
-		return "", nil, &Error{Busy, fmt.Sprintf("%s of %s has a guest child already", s.device, h.cfg.NodeName)}
+		return nil, nil, &Error{Busy, fmt.Sprintf("%s of %s has a guest child already", s.device, h.cfg.NodeName)}
 	case previous.client != s.client && !previous.isOnStandby:
-		return "", nil, &Error{Busy, fmt.Sprintf("%s of %s runs another client's jobs; try again later",
+		return nil, nil, &Error{Busy, fmt.Sprintf("%s of %s runs another client's jobs; try again later",
 			s.device, h.cfg.NodeName)}
 	}
-	return uuid, previous, nil
+	return gpu, previous, nil
 }
 
 // release frees the device of a session whose process has exited or has never started.

@@ -35,7 +35,7 @@ func TestMain(m *testing.M) {
 // message has the fields of all frames in these tests.
 type message struct {
 	Type, Scratch string
-	UUID          string   `json:"gpu_uuid"`
+	GPU           GPU
 	SecretFiles   []string `json:"secret_files"`
 	Paths         map[string]string
 	Code          Code
@@ -92,7 +92,7 @@ func newRig(t *testing.T, command ...string) *rig {
 	r.host = NewHost(Config{
 		NodeName: "attic", Command: command, Clients: []string{"den", "cellar"}, Dir: r.dir, SecretFiles: []string{"/key"},
 		Log:         slog.New(slog.DiscardHandler),
-		CheckDevice: func(device string) (string, error) { return "GPU-" + device, nil },
+		CheckDevice: func(device string) (*GPU, error) { return DescribeGPU(device, "rocm", "", "GPU-"+device), nil },
 		CheckUnused: func(string) error {
 			if r.isLoading.Load() {
 				return &Error{Busy, "loading"}
@@ -205,6 +205,17 @@ func TestConsent(t *testing.T) {
 	newRig(t, filepath.Join(t.TempDir(), "missing")).expectRefusal("den", "0", NoComfyUI)
 }
 
+func TestEveryKindOfGPUIsDescribed(t *testing.T) {
+	for _, kind := range []string{"cuda", "rocm", "xpu", "mps"} {
+		if got := DescribeGPU("gpu:1", kind, "A", "gpu:1"); got == nil || *got != (GPU{Name: "gpu:1", Kind: kind, Model: "A"}) {
+			t.Errorf("a GPU of kind %s without a UUID is %+v", kind, got)
+		}
+	}
+	if got := DescribeGPU("cpu", "cpu", "A", "cpu"); got != nil {
+		t.Errorf("a CPU is %+v", got)
+	}
+}
+
 func TestLifeOfAChild(t *testing.T) {
 	t.Setenv("DISTORCH_CONNECTION", "hush")
 	t.Setenv("HF_TOKEN", "hush")
@@ -212,7 +223,7 @@ func TestLifeOfAChild(t *testing.T) {
 	r := newRigWithChild(t)
 	p := r.open("den", "0")
 	g := p.greeting
-	if files, err := os.ReadDir(g.Scratch); err != nil || len(files) > 0 || g.Type != "host" || g.UUID != "GPU-0" || g.SecretFiles[0] != "/key" {
+	if files, err := os.ReadDir(g.Scratch); err != nil || len(files) > 0 || g.Type != "host" || g.GPU.UUID != "GPU-0" || g.SecretFiles[0] != "/key" {
 		t.Errorf("the greeting is %+v, and its folder has %v: %v", g, files, err)
 	}
 	if strings.Contains(p.environment, "hush") || !strings.Contains(p.environment, "HARMLESS=kept") {
@@ -281,7 +292,7 @@ func TestStandby(t *testing.T) {
 	p := r.open("den", "0")
 	r.host.Stop(t.Context(), "0")
 	p.expectEcho(nil)
-	if p.greeting.UUID != "GPU-0" || r.host.HasChild("0") || r.host.Running() != nil || len(r.gpuRequests) > 0 {
+	if p.greeting.GPU.UUID != "GPU-0" || r.host.HasChild("0") || r.host.Running() != nil || len(r.gpuRequests) > 0 {
 		t.Errorf("a child on standby owns its GPU, or has the greeting %+v", p.greeting)
 	}
 	r.isLoading.Store(false)

@@ -59,7 +59,7 @@ func (h *Host) Serve(ctx context.Context, stream Stream) error {
 		host: h, cfg: &h.cfg, client: stream.Client, device: stream.Device, stop: stop,
 		released: make(chan struct{}), needsGPU: make(chan struct{}, 1), isOnStandby: stream.IsStandby,
 	}
-	uuid, err := h.acquire(ctx, s)
+	gpu, err := h.acquire(ctx, s)
 	if err != nil {
 		return err
 	}
@@ -93,7 +93,7 @@ func (h *Host) Serve(ctx context.Context, stream Stream) error {
 		s.requestGPU()
 	}
 	err = s.run(running, p, r, stream, map[string]any{
-		"type": "host", "scratch": scratch, "gpu_uuid": uuid, "secret_files": append([]string{}, h.cfg.SecretFiles...),
+		"type": "host", "scratch": scratch, "gpu": gpu, "secret_files": append([]string{}, h.cfg.SecretFiles...),
 		"allows_all_nodes": h.cfg.AllowsAllNodes, "kernel_cache": s.findKernelCache(),
 	})
 	s.deleteScratch(scratch)

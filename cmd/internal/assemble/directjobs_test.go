@@ -226,7 +226,7 @@ func TestDirectJobs(t *testing.T) {
 	r.expectRefusal(r.client, "den", "no_comfyui")
 
 	stream, greeting := r.start()
-	if !slices.Contains(greeting["secret_files"].([]any), any(filepath.Join(r.attic.DataDir, "node.key"))) || greeting["gpu_uuid"] != "" {
+	if !slices.Contains(greeting["secret_files"].([]any), any(filepath.Join(r.attic.DataDir, "node.key"))) || greeting["gpu"] != nil {
 		t.Errorf("the greeting is %v", greeting)
 	}
 	viewer := newWebClient(t, r.conn, "viewer", "watch")

@@ -9,6 +9,7 @@ import (
 	"slices"
 
 	"github.com/distorch/distorch/agent/device"
+	"github.com/distorch/distorch/agent/diagnose"
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/cmd/internal/setup/flow"
 	"github.com/distorch/distorch/cmd/internal/setup/pytorch"
@@ -82,8 +83,10 @@ func (s *localSystem) planComfyUI(ctx context.Context) (_ []string, err error) {
 
 // PlanTorch chooses a PyTorch for this PC, in the version of the cluster's other nodes if they answer.
 func PlanTorch(ctx context.Context, o Options) (pytorch.Plan, error) {
-	nodes, _, err := (&localSystem{Options: o}).listNodes(ctx, flow.Second)
-	return o.choosePlan(device.Discover(ctx, device.Options{}), nodes, err)
+	s := &localSystem{Options: o}
+	inventory := addTorchGPUs(device.Discover(ctx, device.Options{}), func() []diagnose.TorchDevice { return s.examineTorch(ctx).Devices })
+	nodes, _, err := s.listNodes(ctx, flow.Second)
+	return o.choosePlan(inventory, nodes, err)
 }
 
 func (s *localSystem) installComfyUI(ctx context.Context, r recipe.Recipe, report func(screen.Progress)) error {

@@ -69,13 +69,18 @@ func (s *localSystem) installTorch(ctx context.Context, report func(screen.Progr
 	return s.torchPlan.Install(ctx, report)
 }
 
-// hasUsableTorch reports whether the agent would find a PyTorch. On a PC with a discrete GPU, it must support a GPU.
-func (s *localSystem) hasUsableTorch(ctx context.Context, inventory device.Inventory) bool {
+// examineTorch describes the PyTorch that the agent would find.
+func (s *localSystem) examineTorch(ctx context.Context) diagnose.Torch {
 	cfg := *s.Config
 	if found := comfyinstall.CurrentUser().Installations(); len(found) > 0 && cfg.Agent.Torch.ComfyUI == "" && len(cfg.Models.Dirs) == 0 {
 		cfg.Agent.Torch.ComfyUI = found[0].Dir
 	}
-	torch := assemble.Examination(&cfg, identity.Dir{}, "").Torch(ctx)
+	return assemble.Examination(&cfg, identity.Dir{}, "").Torch(ctx)
+}
+
+// hasUsableTorch reports whether the agent would find a PyTorch. On a PC with a discrete GPU, it must support a GPU.
+func (s *localSystem) hasUsableTorch(ctx context.Context, inventory device.Inventory) bool {
+	torch := s.examineTorch(ctx)
 	hasGPU := inventory.MayHideGPUs() || slices.ContainsFunc(inventory.GPUs, func(g device.GPU) bool { return !g.Integrated })
 	supportsGPU := slices.ContainsFunc(torch.Devices, func(d diagnose.TorchDevice) bool { return d.Kind != "cpu" && !d.Lacks })
 	return torch.Version != "" && (supportsGPU || !hasGPU)

@@ -15,6 +15,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 PACKS_FOLDER = "custom_nodes"
+# These precision flags choose kernels that only some makers' GPUs have.
+KERNEL_FLAGS = ("supports_fp8_compute", "use_sage_attention", "use_ck_attention")
 
 
 def build(offer_path: str, host: Mapping[str, Any], work_folder: str) -> dict[str, Any]:
@@ -25,9 +27,6 @@ def build(offer_path: str, host: Mapping[str, Any], work_folder: str) -> dict[st
         raise RuntimeError(f"that PC reports: {refusal}")
     setup: dict[str, Any] = offer["setup"]
     os.environ.update(offer["variables"])
-    uuid = host["gpu_uuid"].lower().removeprefix("gpu-")
-    if uuid:
-        os.environ["CUDA_VISIBLE_DEVICES"] = f"GPU-{uuid}"
     empty = os.path.join(work_folder, "models")
     listed = setup["model_folders"].items()
     setup["model_folders"] = {kind: entry if kind == PACKS_FOLDER else [[empty], entry[1]] for kind, entry in listed}
@@ -43,7 +42,8 @@ def build(offer_path: str, host: Mapping[str, Any], work_folder: str) -> dict[st
     setup["kernel_cache"] = host["kernel_cache"] if setup["allows_all_nodes"] else ""
     if setup["kernel_cache"]:
         os.environ.pop("TORCH_DISABLE_NATIVE_JIT", None)
-    setup.update(scratch=host["scratch"], gpu_uuid=uuid, is_direct=True)
+    setup["flags"]["cpu"] = host["gpu"] is None
+    setup.update(scratch=host["scratch"], gpu=host["gpu"], is_direct=True)
     return setup
 
 
@@ -52,7 +52,10 @@ def _holds_any(folder: str, paths: Sequence[str]) -> bool:
     return any(os.path.join(os.path.realpath(path), "").startswith(prefix) for path in paths)
 
 
-def apply_precision(setup: dict[str, Any], hello: Mapping[str, Any], precision_flags: Sequence[str]) -> None:
+def apply_hello(setup: dict[str, Any], hello: Mapping[str, Any], precision_flags: Sequence[str]) -> None:
     """Replaces the precision flags of this PC's ComfyUI by those of a checked messages.Hello."""
-    setup["flags"].update({name: name in hello["flags"] for name in precision_flags})
+    is_other_kind = setup["gpu"] is not None and setup["gpu"]["kind"] != hello["kind"]
+    replaced = (name for name in precision_flags if not (is_other_kind and name in KERNEL_FLAGS))
+    setup["flags"].update({name: name in hello["flags"] for name in replaced})
+    setup["comfyuis_kind"] = hello["kind"]
     setup["fast"] = hello["fast"]

@@ -38,7 +38,8 @@ CHILD_FLAGS = {
 }
 # These apply on ComfyUI's GPU. Dynamic VRAM allocates outside PyTorch, where the child's memory cap does not apply.
 CAPPED_FLAGS = {"enable_dynamic_vram": False, "disable_dynamic_vram": True}
-GPU_MODULES = ("torch.cuda", "comfy.model_management")  # the second one opens the GPU while it is imported
+# The last one opens the GPU while it is imported.
+GPU_MODULES = ("torch.cuda", "torch.xpu", "torch.mps", "comfy.model_management")
 
 
 class GPUError(RuntimeError):
@@ -57,6 +58,8 @@ def start_comfyui(setup: dict[str, Any], work_folder: str, loop: asyncio.Abstrac
     flags.update(CHILD_FLAGS)
     if not setup["is_direct"]:
         flags.update(CAPPED_FLAGS)
+    if setup["gpu"]:
+        flags["cpu"] = False  # ComfyUI itself may compute on the CPU.
     if setup["fast"] is not None:
         flags["fast"] = set(cli_args.parser.parse_args(["--fast", *setup["fast"]]).fast)
     flags.update(front_end_root=work_folder, temp_directory=work_folder)  # the start-up empties the temporary folder
@@ -98,16 +101,14 @@ def _open_gpu() -> None:
         raise GPUError from error
 
 
-def verify_gpu(uuid: str) -> None:
-    """Raises GPUError unless ComfyUI computes on a GPU. Call it after the packs' imports, which may choose another."""
+def verify_gpu(setup: dict[str, Any]) -> None:
+    """Raises GPUError unless ComfyUI has the setup's GPU. Call it after the packs' imports, which may change that."""
     import comfy.model_management
-    import torch
 
+    gpu_choice = importlib.import_module(setup["package"] + ".child.gpu_choice")
     device = comfy.model_management.get_torch_device()
-    read_properties = getattr(getattr(torch, device.type, None), "get_device_properties", None)
-    opened = str(getattr(read_properties(device), "uuid", "")) if read_properties else ""
-    if opened.lower().removeprefix("gpu-") != uuid:
-        raise GPUError from LookupError(f"it has opened {opened or device} instead of the GPU {uuid}")
+    if mismatch := gpu_choice.find_mismatch(setup["gpu"], device, setup["comfyuis_gpu"]):
+        raise GPUError from LookupError(mismatch)
 
 
 @contextlib.contextmanager

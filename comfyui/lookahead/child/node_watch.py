@@ -80,7 +80,8 @@ class NodeWatch:
         self._native_calls = NativeCalls(self)
         self._packs = tuple({form for path in packs for form in (path, os.path.realpath(path))})
         self._ignored = (*SYSTEM_FOLDERS, *(os.path.realpath(folder) for folder in own_folders if folder))
-        self._reset_peak = torch.cuda.reset_peak_memory_stats
+        self._backend = torch.xpu if comfy.model_management.get_torch_device().type == "xpu" else torch.cuda
+        self._reset_peak = self._backend.reset_peak_memory_stats
         sys.addaudithook(self._audit)
         self._follow(folder_paths, "get_full_path", self._note_read)  # Native code then opens that file.
         if is_supplied is not None:
@@ -90,7 +91,7 @@ class NodeWatch:
         self._follow_names()
         self._follow(np.random, "seed", lambda activity, _: activity.seeded.add("numpy"))
         # A node that resets the peak would hide its allocations.
-        self._follow(torch.cuda, "reset_peak_memory_stats", lambda activity, _: setattr(activity, "has_used_gpu", True))
+        self._follow(self._backend, "reset_peak_memory_stats", lambda each, _: setattr(each, "has_used_gpu", True))
 
     @property
     def _activity(self) -> Activity | None:
@@ -104,16 +105,26 @@ class NodeWatch:
             path = os.path.join(folder_paths.get_input_directory(), text)
             activity.named.update({path: stamp} if (stamp := file_stamps.stamp(path)) else {})
         start = time.process_time()
-        has_gpu = comfy.model_management.get_torch_device().type == "cuda"
-        if has_gpu:
-            self._reset_peak()
-        before = torch.cuda.memory_allocated() if has_gpu else 0
+        has_allocated = self._watch_gpu_memory()
         try:
             yield activity
         finally:
             self._running.activity = None
-            activity.has_used_gpu |= has_gpu and torch.cuda.max_memory_allocated() > before
+            activity.has_used_gpu |= has_allocated()
             activity.is_costly = activity.has_used_gpu or time.process_time() - start > MIN_COSTLY_SECONDS
+
+    def _watch_gpu_memory(self) -> Callable[[], bool]:
+        """Returns a function that tells whether GPU memory has been allocated since this call."""
+        device_type = comfy.model_management.get_torch_device().type
+        if device_type == "mps":  # It records no peak, so a node that fits into the cache and frees all is missed.
+            counters = (torch.mps.current_allocated_memory, torch.mps.driver_allocated_memory)
+            counts = [count() for count in counters]
+            return lambda: [count() for count in counters] != counts
+        if device_type not in ("cuda", "xpu"):
+            return lambda: False
+        self._reset_peak()
+        before = self._backend.memory_allocated()
+        return lambda: bool(self._backend.max_memory_allocated() > before)
 
     @contextlib.contextmanager
     def watching_pack_code(self) -> Iterator[None]:

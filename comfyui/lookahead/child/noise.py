@@ -5,6 +5,7 @@
 
 Ancestral and SDE samplers draw noise on the GPU. CUDA divides a draw among its threads, so a large tensor's values
 depend on the GPU's size. The generator's state does not, and so ComfyUI can repeat a draw from that state.
+Another kind of device cannot read that state. It gets the seed, and for each later draw the state that it has returned.
 """
 
 from __future__ import annotations
@@ -19,33 +20,36 @@ import comfy.model_management
 import torch
 
 from ..protocol.messages import RANDOM_FUNCTIONS
+from . import gpu_choice
 
 # These draw a number for each weight, only to round it.
 ROUNDING_MODULES = ("comfy.float", "comfy_kitchen")
 # These draw example inputs while they compile a kernel, and then restore the generator.
 COMPILER_MODULES = ("torch._", "triton")
-# It draws about 50 times per step for the SDE samplers whose names end in _gpu. A video's draws take longer to fetch
-# than the step takes to compute.
-BROWNIAN_MODULE = "torchsde"
-MAX_BROWNIAN_BYTES = 4 << 20
+# ComfyUI's function of this name adds 1 to its seed if the latent is on the CPU.
+SAMPLER_FACTORY = "default_noise_sampler"
+SEED_LIMIT = 1 << 64
 
 
 class Drawn(NamedTuple):
-    values: torch.Tensor  # They are in the order in which they lie in memory.
+    values: torch.Tensor  # They are contiguous. The same kind of device fills any tensor's memory in this order.
     state: torch.Tensor  # The generator has this state after the draw.
 
 
-Ask = Callable[[str, int, torch.dtype, torch.Tensor], Drawn]  # It takes the fields and the payload of a messages.Draw.
+class _Counterpart(NamedTuple):
+    """The states of a generator after its latest draw."""
+
+    own_state: torch.Tensor
+    state: torch.Tensor  # On ComfyUI's kind of device.
+
+
+# It takes the function, the shape, the type, and a state or a seed.
+Ask = Callable[[str, list[int], torch.dtype, torch.Tensor | int], Drawn]
 
 
 class UnknownDraw(RuntimeError):
     def __init__(self) -> None:
         super().__init__("it draws random numbers on the GPU in a way that ComfyUI's GPU cannot repeat")
-
-
-class TooMuchNoise(RuntimeError):
-    def __init__(self) -> None:
-        super().__init__("its sampler draws large noise dozens of times per step, and that GPU's numbers differ")
 
 
 class _DefaultGenerator:
@@ -61,11 +65,18 @@ class _DefaultGenerator:
 class NoiseSupply:
     """Only the thread that executes nodes uses it."""
 
-    def __init__(self, ask: Ask, allows_unknown_draws: bool = False) -> None:
-        """allows_unknown_draws is for a child that computes on its CPU. All CPUs divide a draw in the same way."""
+    def __init__(self, ask: Ask, allows_unknown_draws: bool = False, comfyuis_kind: str = "") -> None:
+        """allows_unknown_draws is for a child that computes on its CPU. All CPUs divide a draw in the same way.
+
+        comfyuis_kind is the kind of ComfyUI's device. It may be empty if that is this process's kind.
+        """
         self._ask = ask
         self._allows_unknown_draws = allows_unknown_draws
         self._device = comfy.model_management.get_torch_device()
+        self._is_other_kind = comfyuis_kind not in ("", gpu_choice.find_kind(self._device.type))
+        self._serves_cpu = self._is_other_kind and comfyuis_kind == "cpu"
+        self._counterparts: dict[Any, _Counterpart] = {}  # By generator. Only the default one outlasts a node.
+        self._shifted: set[Any] = set()  # The generators that ComfyUI's CPU would give the next seed.
         self._generator_class = torch.Generator
         self._default = _DefaultGenerator(self._device)
         # It has the state of each watched generator after its latest known draw.
@@ -91,6 +102,8 @@ class NoiseSupply:
         finally:
             vars(torch).update(originals)
             self._states = {}
+            self._shifted = set()
+            self._counterparts = {each: kept for each, kept in self._counterparts.items() if each is self._default}
 
     def _check_before(self, seed: Callable[[int], Any]) -> Callable[[int], Any]:
         """A new seed would hide an unknown draw."""
@@ -111,6 +124,8 @@ class NoiseSupply:
                 *ROUNDING_MODULES, *COMPILER_MODULES
             ):
                 self._states[generator] = generator.get_state()
+                if self._serves_cpu and sys._getframe(1).f_code.co_name == SAMPLER_FACTORY:
+                    self._shifted.add(generator)
             return generator
 
         members = {
@@ -130,9 +145,8 @@ class NoiseSupply:
             before = self._read_known_state(generator)
             result = original(*args, **kwargs)
             if result.device.type == self._device.type and not _is_called_by(*ROUNDING_MODULES):
-                is_equal = self._replace_values(function, result, generator, before)
-                if not is_equal and result.nbytes > MAX_BROWNIAN_BYTES and _is_called_by(BROWNIAN_MODULE):
-                    raise TooMuchNoise
+                replace = self._replace_by_seed if self._is_other_kind else self._replace_values
+                replace(function, result, generator, before)
             # On a CPU, the generator that torch.manual_seed returns is the default one.
             known = self._default if generator is torch.default_generator else generator
             if known in self._states:
@@ -141,26 +155,49 @@ class NoiseSupply:
 
         return draw
 
-    def _replace_values(self, function: str, result: torch.Tensor, generator: Any, before: torch.Tensor) -> bool:
-        """Returns whether both GPUs draw the same numbers."""
+    def _replace_values(self, function: str, result: torch.Tensor, generator: Any, before: torch.Tensor) -> None:
+        """Continues the generator from ComfyUI's state, which needs the same kind of device."""
         signature = (function, result.numel(), result.dtype)
         if signature in self._equal_draws:
-            return True
-        drawn = self._ask(*signature, before)
-        own_values = result.as_strided((result.numel(),), (1,))
+            return
+        drawn = self._ask(function, list(result.shape), result.dtype, before)
+        own_values = result.as_strided(result.shape, drawn.values.stride())
         values = drawn.values.to(result.device)
         if torch.equal(own_values, values) and torch.equal(generator.get_state(), drawn.state):
             self._equal_draws.add(signature)
         own_values.copy_(values)
         generator.set_state(drawn.state)
-        return signature in self._equal_draws
+
+    def _replace_by_seed(self, function: str, result: torch.Tensor, generator: Any, before: torch.Tensor) -> None:
+        """Follows a generator with its counterpart on ComfyUI's kind of device, which begins from the same seed."""
+        if not result.is_contiguous():  # The kinds of devices fill such a tensor in different orders.
+            raise UnknownDraw
+        ask = functools.partial(self._ask, function, list(result.shape), result.dtype)
+        is_default = generator is self._default
+        if is_default and self._serves_cpu:  # ComfyUI has only one global generator, which also draws the first noise.
+            drawn = ask(torch.get_rng_state())
+            torch.set_rng_state(drawn.state)
+        else:
+            counterpart = self._counterparts.get(generator)
+            if self._is_newly_seeded(generator, before):
+                drawn = ask((generator.initial_seed() + (generator in self._shifted)) % SEED_LIMIT)
+            elif counterpart is not None and torch.equal(counterpart.own_state, before):
+                drawn = ask(counterpart.state)
+            elif is_default and counterpart is None:  # It has no seed, so ComfyUI's numbers are arbitrary too.
+                return
+            else:
+                raise UnknownDraw
+            self._counterparts[generator] = _Counterpart(generator.get_state(), drawn.state)
+        result.copy_(drawn.values)
+
+    def _is_newly_seeded(self, generator: Any, state: torch.Tensor) -> bool:
+        return torch.equal(state, self._generator_class(self._device).manual_seed(generator.initial_seed()).get_state())
 
     def _read_known_state(self, generator: Any) -> torch.Tensor:
         """Returns a generator's state. Raises UnknownDraw if it has advanced since its latest known draw or seed."""
         state: torch.Tensor = generator.get_state()
         if generator in self._states and not torch.equal(state, self._states[generator]):
-            seeded = self._generator_class(self._device).manual_seed(generator.initial_seed())
-            if not torch.equal(state, seeded.get_state()) and not self._allows_unknown_draws:
+            if not self._allows_unknown_draws and not self._is_newly_seeded(generator, state):
                 raise UnknownDraw
         return state
 

@@ -68,16 +68,17 @@ class Questions:
         """Returns the rows of ComfyUI's next step."""
         return self.ask({"type": "rows", "id": job_id, "call": next(self.numbers)}, answer, Call())[1]
 
-    def draw(self, function: str, count: int, dtype: torch.dtype, state: torch.Tensor) -> Drawn:
-        """Returns random numbers from ComfyUI's GPU."""
+    def draw(self, function: str, shape: list[int], dtype: torch.dtype, start: torch.Tensor | int) -> Drawn:
+        """Returns random numbers from ComfyUI's device. start is a generator's state or seed."""
         request: messages.Draw = {
             "type": "draw",
             "call": next(self.numbers),
             "function": function,
-            "count": count,
+            "shape": shape,
+            "seed": start if isinstance(start, int) else None,
             "dtype": str(dtype).removeprefix("torch."),
         }
-        reply, answer = self.ask(request, state.numpy().tobytes(), Call())
+        reply, answer = self.ask(request, b"" if isinstance(start, int) else start.numpy().tobytes(), Call())
         if error := reply["error"]:
             raise RuntimeError(error["text"])
         return Drawn(*payload.decode(answer))

@@ -113,7 +113,9 @@ def read_guest_setup(channel: Any, rules: Any, incoming: IO[bytes], offer_path: 
     rules.check_hello(hello)
     guest_setup = load_module("distorch_guest_setup", "lookahead", "child", "guest_setup.py")
     setup = guest_setup.build(offer_path, host, load_confinement().work_folder(host["scratch"]))
-    guest_setup.apply_precision(setup, hello, rules.PRECISION_FLAGS)
+    guest_setup.apply_hello(setup, hello, rules.PRECISION_FLAGS)
+    if setup["gpu"]:
+        load_module("distorch_gpu_choice", "lookahead", "child", "gpu_choice.py").select(setup["gpu"], os.environ)
     return setup
 
 
@@ -201,8 +203,8 @@ def start_worker(
     announce("")  # a later failure is not the last pack's
     boundary = importlib.import_module("..boundary", setup["package"])
     boundary.require(boundary.Feature.LOOKAHEAD)  # A guest's ComfyUI may have changed since it described itself.
-    if setup["gpu_uuid"]:
-        launch.verify_gpu(setup["gpu_uuid"])
+    if setup["gpu"]:
+        launch.verify_gpu(setup)
     module = importlib.import_module(setup["package"] + ".child.worker")
     if allows_only_packs:
         importlib.import_module(setup["package"] + ".driver.planning.catalog").remove_code_classes()

@@ -121,7 +121,8 @@ class Worker:
         identify_files = self._gate.identify_files if self._gate else files.identify
         call_keys = interception.install(identify_files)
         is_on_cpu = comfy.model_management.get_torch_device().type == "cpu"
-        direct = DirectCalls(NoiseSupply(self._questions.draw, is_on_cpu), take_denial) if self._is_direct else None
+        noise = NoiseSupply(self._questions.draw, is_on_cpu, setup["comfyuis_kind"])
+        direct = DirectCalls(noise, take_denial) if self._is_direct else None
         self._own_classes = frozenset(nodes.NODE_CLASS_MAPPINGS) - known_classes
         defer = self._sender.defer if self._gate else None
         tracer = Tracer(identify_files, lambda: self._job["prompt"], call_keys)

@@ -91,8 +91,12 @@ def _list_flags() -> dict[str, Any]:
     return {name: value for name, value in flags.items() if type(value) in (bool, int, float, str)}
 
 
+def _name_kernels_folder(gpu: messages.Device) -> str:
+    return gpu["uuid"][:GPU_FOLDER_CHARACTERS] or gpu["name"].replace(":", "-")
+
+
 def describe_comfyui(
-    known: Catalog, certificate: str, lowers_integrity: bool = True, gpu_uuid: str = ""
+    known: Catalog, certificate: str, lowers_integrity: bool = True, gpu: messages.Device | None = None
 ) -> messages.Setup:
     """Returns the first message to a child.
 
@@ -126,8 +130,10 @@ def describe_comfyui(
         "package": __name__.rsplit(".", 2)[0],
         "scratch": "",  # process.Child creates it.
         "environment": {},
-        "kernel_cache": str(marker.find_kernels_folder() / gpu_uuid[:GPU_FOLDER_CHARACTERS]) if gpu_uuid else "",
-        "is_direct": bool(gpu_uuid),
-        "gpu_uuid": gpu_uuid,
+        "kernel_cache": str(marker.find_kernels_folder() / _name_kernels_folder(gpu)) if gpu else "",
+        "is_direct": bool(gpu),
+        "gpu": gpu,
+        "comfyuis_gpu": "",  # Children.start knows these two.
+        "comfyuis_kind": "",
         "fast": None,
     }

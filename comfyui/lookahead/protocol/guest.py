@@ -17,7 +17,7 @@ from typing import Any
 
 # Two PCs' packs work together if this is equal. Raise it if a message changes its form or its meaning, or if a
 # guest's results would no longer be ComfyUI's. Other changes at most give a node another key, so it is not adopted.
-PROTOCOL_VERSION = 7
+PROTOCOL_VERSION = 8
 NODES_FILE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "guest_nodes.txt")
 FILE_EXTENSIONS = (".safetensors", ".sft", ".gguf")
 PICKLE_EXTENSIONS = (".bin", ".ckpt", ".pt", ".pth")
@@ -73,6 +73,7 @@ def check_hello(message: dict[str, Any]) -> None:
     """Raises Refused unless the first message is a messages.Hello."""
     if message.get("type") != "hello":
         raise Refused("the first message is no greeting")
+    _read(message, "kind", str)
     for field, allowed in (("flags", PRECISION_FLAGS), ("fast", FAST_FEATURES)):
         for name in _read_names(message, field, len(allowed)):
             if name not in allowed:

@@ -20,6 +20,15 @@ RANDOM_FUNCTIONS = ("rand", "randn")  # These are functions of torch.
 # ComfyUI sends the following messages.
 
 
+class Device(TypedDict):
+    """A device as its agent lists it."""
+
+    name: str  # Such as "cuda:1".
+    kind: str  # One of gpu_choice.GPU_KINDS for a GPU.
+    model: str
+    uuid: str  # It is empty if the device has none.
+
+
 class Setup(TypedDict):
     """The first message, which alone has no type."""
 
@@ -39,7 +48,9 @@ class Setup(TypedDict):
     environment: dict[str, str]  # ComfyUI's variables at the start of a child in its PC. A guest has none.
     kernel_cache: str  # It is set for a direct child in ComfyUI's PC, in which Triton and Inductor may start compilers.
     is_direct: bool
-    gpu_uuid: str  # A direct child opens this GPU. It is empty for a guest on a PC without a GPU.
+    gpu: Device | None  # The worker opens this GPU. It is None for a process that computes on the CPU.
+    comfyuis_gpu: str  # See gpu_choice.identify. A child must not open that GPU. It is empty for a guest.
+    comfyuis_kind: str  # The kind of device of the ComfyUI that sends the jobs.
     fast: list[str] | None  # The values of --fast, if they are not those of argv.
 
 
@@ -99,6 +110,7 @@ class Hello(TypedDict):
     """A guest child gets it instead of a Setup. guest.py has the rules for this message and the next."""
 
     type: Literal["hello"]
+    kind: str  # Of ComfyUI's device.
     flags: list[str]  # The precision flags that are set.
     fast: list[str]
 
@@ -186,7 +198,6 @@ class Sources(TypedDict):
     comfyui: str
     version: str  # Only for messages and the history.
     distorch: str  # It names guest.PROTOCOL_VERSION.
-    device: str  # The type of its GPU.
     classes: dict[str, str]  # It maps each class that a guest accepts to its pack's digest, or to "" for ComfyUI's.
     follows_rule: bool  # Otherwise those are only the classes of guest_nodes.txt.
     allows_all_nodes: bool  # Those include the classes of all its packs.
@@ -276,7 +287,7 @@ class Request(TypedDict):
 
 
 class Draw(TypedDict):
-    """Asks for random numbers from ComfyUI's GPU. Its payload is the state of the generator.
+    """Asks for random numbers from ComfyUI's GPU. Its payload is the generator's state, unless it has a seed.
 
     The Reply has those numbers and the later state, in the format of values.py.
     """
@@ -284,7 +295,8 @@ class Draw(TypedDict):
     type: Literal["draw"]
     call: int
     function: str  # One of RANDOM_FUNCTIONS.
-    count: int
+    shape: list[int]
+    seed: int | None  # It replaces the state of a newly seeded generator on another kind of device.
     dtype: str  # The name of a floating-point type in torch.
 
 

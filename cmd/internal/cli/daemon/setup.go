@@ -50,10 +50,18 @@ distorch setup`,
 	pipe := flags.Bool("pipe", false, "for the node pack: answer JSON lines on standard input instead of serving the page")
 	onlyCopy := flags.Bool("install-copy", false, "for the node pack: copy this program into the data directory, print its path and exit")
 	printsDemo := flags.Bool("print-demo", false, "for the node pack: write the demo model to standard output and exit")
-	help.Advanced(flags, "at-login", "pipe", "install-copy", "print-demo")
+	gpuSource := flags.String("print-gpus", "", "for the node pack: list the discrete GPUs that `SOURCE` finds and exit; it is nvidia or the path of a Python")
+	help.Advanced(flags, "at-login", "pipe", "install-copy", "print-demo", "print-gpus")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if *printsDemo {
 			_, err := io.WriteString(env.Stdout, carried.DemoModel)
+			return err
+		}
+		if *gpuSource != "" {
+			gpus, err := setup.ListGPUs(cmd.Context(), *gpuSource)
+			for _, gpu := range gpus {
+				fmt.Fprintln(env.Stdout, gpu)
+			}
 			return err
 		}
 		if *pipe && *onlyCopy {

@@ -82,7 +82,7 @@ func choosePlan(dir, platform string, inventory device.Inventory, preferred Vers
 	case !isSupported:
 		return Plan{}, fmt.Errorf("distorch cannot install PyTorch on %s: create a virtual environment with PyTorch 2.4 or newer in %s", platform, dir)
 	case system == "windows" && gpu.Vendor == device.AMD:
-		return Plan{}, fmt.Errorf("distorch cannot install PyTorch for %s: %s", hardware, pyinstall.Advice(target))
+		return Plan{}, fmt.Errorf("distorch cannot install PyTorch for %s: install ComfyUI for AMD GPUs on this PC, and share the GPU from its distorch tab. Or %s", hardware, pyinstall.Advice(target))
 	case gpu.Fault != device.FaultNone:
 		return Plan{}, fmt.Errorf("NVIDIA's driver reports a fault of this PC's GPU (%s), so distorch cannot choose a PyTorch for it: switch the PC off and on", gpu.Fault)
 	case gpu.Vendor == "" && inventory.MayHideGPUs():

@@ -15,9 +15,9 @@ from typing import Any, NamedTuple
 import comfy.model_management
 import torch
 
-from .... import sharing
+from ...child import gpu_choice
+from ...child.gpu_choice import GPU_KINDS, normalise_uuid
 
-KINDS = ("cuda", "rocm", "xpu", "mps")  # No GPU belongs to two of these.
 MIN_HELD_BYTES = 256 << 20  # The workspaces of libraries are smaller, and stay after all models are unloaded.
 
 
@@ -28,12 +28,6 @@ class Traits(NamedTuple):
     model: str = ""
     uuid: str = ""
     is_integrated: bool = False
-
-
-def normalise_uuid(uuid: object) -> str:
-    """Returns "" for a UUID of zeros, which some drivers report for all GPUs."""
-    plain = sharing.plain_uuid(uuid)
-    return plain if plain.strip("0-") else ""
 
 
 def list_matches(wanted: Traits, listed: Sequence[Traits]) -> list[int]:
@@ -51,11 +45,19 @@ def list_matches(wanted: Traits, listed: Sequence[Traits]) -> list[int]:
     def may_match(gpu: Traits) -> bool:
         if trusts_uuids and gpu.uuid:
             return gpu.uuid == wanted.uuid
-        if wanted.kind in KINDS and gpu.kind in KINDS and wanted.kind != gpu.kind:
+        if wanted.kind in GPU_KINDS and gpu.kind in GPU_KINDS and wanted.kind != gpu.kind:
             return False
         return not trusts_models or gpu.model in ("", wanted.model)
 
     return [index for index, gpu in enumerate(listed) if may_match(gpu)]
+
+
+def can_open(kind: str, own: Traits | None) -> bool:
+    """Returns whether ComfyUI's PyTorch may support a kind of GPU. A build supports only one maker's GPUs."""
+    if own is not None:
+        return own.kind not in GPU_KINDS or own.kind == kind
+    builds = {"cuda": "cuda", "rocm": "hip", "xpu": "xpu"}
+    return bool(getattr(torch.version, builds[kind], None)) if kind in builds else kind == "mps"
 
 
 class ComfyUIGPUs:
@@ -101,17 +103,11 @@ class ComfyUIGPUs:
 
     def read_total_bytes(self, index: int) -> int:
         """Returns the size of a further GPU's memory, or 0 if it is unknown."""
-        return int(getattr(self._read_properties(torch.device(self._device.type, index)), "total_memory", 0))
-
-    def _read_properties(self, device: torch.device) -> Any:
-        try:
-            return self._backend.get_device_properties(device)
-        except (AttributeError, AssertionError, RuntimeError):  # MPS and DirectML have no such function.
-            return None
+        return int(getattr(gpu_choice.read_properties(torch.device(self._device.type, index)), "total_memory", 0))
 
     def _read_traits(self, device: torch.device) -> Traits:
-        properties = self._read_properties(device)
+        properties = gpu_choice.read_properties(device)
         model = str(getattr(properties, "name", ""))
-        kind = "rocm" if device.type == "cuda" and torch.version.hip else device.type
+        kind = gpu_choice.find_kind(device.type)
         is_emulated = "ZLUDA" in model  # It presents an AMD GPU as one of NVIDIA.
         return Traits("" if is_emulated else kind, model, normalise_uuid(getattr(properties, "uuid", "")))

@@ -11,8 +11,9 @@ from typing import Any, NamedTuple
 
 from .... import boundary, nodes
 from ....endpoint import state as endpoint_state
+from ...child.gpu_choice import normalise_uuid
 from ...core.gpus import GPU, SWITCHED_OFF, Identity
-from .comfyui_gpus import Traits, list_matches, normalise_uuid
+from .comfyui_gpus import Traits, can_open, list_matches
 
 TIMEOUT_SECONDS = 3.0
 STABLE_FIELDS = ("uuid", "kind", "model", "class", "driver", "integrated")  # A lost device is listed without them.
@@ -21,8 +22,8 @@ STABLE_FIELDS = ("uuid", "kind", "model", "class", "driver", "integrated")  # A 
 INTEGRATED = "it is an integrated GPU"
 NO_GPU = "it has no GPU"
 MAY_BE_OWN = "it may be ComfyUI's own GPU, because PyTorch reports no UUID that tells them apart. Update PyTorch"
-# These are the reasons for which the agent computes on a GPU of this PC.
-NOT_NVIDIA = "ComfyUI's own code runs on another GPU only if both GPUs are NVIDIA's and report a UUID"
+# This is the reason for which a GPU of this PC has no worker.
+OTHER_MAKER = "ComfyUI's PyTorch does not support that maker's GPUs"
 # These are the same for another PC, by its field direct_jobs.
 GUEST_OBSTACLES = {
     "not_allowed": (
@@ -77,6 +78,7 @@ def read_nodes(previous: Answer) -> Answer:
     answer = endpoint_state.cluster.client().get("/v1/nodes", TIMEOUT_SECONDS)
     known = {(node["name"], d["name"]): d for node in previous.get("nodes", ()) for d in node.get("devices") or []}
     listed = nodes.listed(answer, "nodes")
+    endpoint_state.machine.note_commit(listed)
     for node in listed:
         for device in node.get("devices") or []:
             before = known.get((node["name"], device["name"]), {})
@@ -100,12 +102,10 @@ def list_gpus(answer: Answer, choices: Mapping[str, bool], usage: Usage) -> tupl
         else:
             listed = [_describe_pc(answer, node, choices, has_gpu)]
         for gpu in listed:
-            device_obstacle = _compare_devices(node, gpu.device, usage.own)
-            obstacle = _find_guest_obstacle(node, gpu.device, device_obstacle)
+            obstacle = _find_guest_obstacle(node, usage.own)
             is_confined = node.get("confines_guests") is True and gpu.name not in usage.unconfined_guests
             allows_all_nodes = node.get("allows_all_nodes") is True
             offer = dataclasses.replace(gpu, accepts_guests=not obstacle, direct_obstacle=obstacle)
-            offer = dataclasses.replace(offer, device_obstacle=device_obstacle)
             gpus.append(dataclasses.replace(offer, confines_guests=is_confined, allows_all_nodes=allows_all_nodes))
     own_model = usage.own.model if usage.own else ""
     gpus = [dataclasses.replace(gpu, equals_own=bool(own_model) and gpu.model == own_model) for gpu in gpus]
@@ -182,15 +182,15 @@ def _list_local(answer: Answer, choices: Mapping[str, bool], usage: Usage) -> li
     for index, each in enumerate(local):
         if index in surely_own:
             continue
-        is_own_use = each.traits.uuid in usage.of_children and each.device.get("other_use") == BUSY_GPU
-        obstacle = _find_direct_obstacle(each.traits, [traits[own_index] for own_index in with_own_uuid])
+        child_key = each.traits.uuid or each.device["name"]
+        is_own_use = child_key in usage.of_children and each.device.get("other_use") == BUSY_GPU
+        obstacle = _find_direct_obstacle(each.traits, own)
         is_shared = index in claims and claims[index].allows_child and not obstacle
         device = each.device
         if (is_own_use or is_shared) and not device.get("lost"):
             device = {**device, "other_use": ""}
         gpu = _describe_gpu(answer, each.node, device, choices)
-        gpu = dataclasses.replace(gpu, uuid="" if obstacle else each.traits.uuid, direct_obstacle=obstacle)
-        gpu = dataclasses.replace(gpu, is_local=True, device_obstacle=obstacle if obstacle == NOT_NVIDIA else "")
+        gpu = dataclasses.replace(gpu, is_local=True, uuid="" if obstacle else child_key, direct_obstacle=obstacle)
         uuid = each.traits.uuid
         original = next((other for other in local[:index] if uuid and other.traits.uuid == uuid), None)
         if index in claims:  # The agent takes ComfyUI's work for that of another program.
@@ -206,28 +206,16 @@ def _list_local(answer: Answer, choices: Mapping[str, bool], usage: Usage) -> li
     return gpus
 
 
-def _find_direct_obstacle(gpu: Traits, own: Sequence[Traits]) -> str:
-    """own has the agents' entries for ComfyUI's GPU. Only CUDA selects a GPU by the UUID that PyTorch reports."""
-    if not own or any(each.kind != "cuda" or not each.uuid for each in (gpu, *own)):
-        return NOT_NVIDIA
+def _find_direct_obstacle(gpu: Traits, own: Traits | None) -> str:
+    if not can_open(gpu.kind, own):
+        return OTHER_MAKER
     return "" if boundary.is_on(boundary.Feature.NODE_OUTPUTS) else NO_NODE_OUTPUTS
 
 
-def _compare_devices(node: Node, name: str, own: Traits | None) -> str:
-    """A guest needs ComfyUI's kind of device, because the samplers of each kind draw other noise."""
-    device = next(each for each in node["devices"] if each["name"] == name)
-    if device not in list_accelerators(node):
-        is_alike = own is None
-    else:
-        is_alike = own is not None and own.kind in ("cuda", "cpu") and device.get("kind") == "cuda"
-    return "" if is_alike else NOT_NVIDIA
-
-
-def _find_guest_obstacle(node: Node, name: str, device_obstacle: str) -> str:
-    """An NVIDIA GPU's guest serves any kind of ComfyUI that lacks the files, and so has no image of its own."""
-    is_cuda = any(each["name"] == name and each.get("kind") == "cuda" for each in list_accelerators(node))
-    if device_obstacle and not (is_cuda and node.get("direct_jobs") == "accepted"):
-        return device_obstacle
+def _find_guest_obstacle(node: Node, own: Traits | None) -> str:
+    """A guest on a CPU serves only a ComfyUI without a GPU, because it cannot tell which draws a GPU would make."""
+    if own is not None and not list_accelerators(node):
+        return NO_GPU
     if node.get("direct_jobs") != "accepted":
         return GUEST_OBSTACLES.get(node.get("direct_jobs", ""), CONDITIONS["other_protocol"])
     return "" if boundary.is_on(boundary.Feature.NODE_OUTPUTS) else NO_NODE_OUTPUTS

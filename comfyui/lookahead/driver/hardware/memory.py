@@ -20,7 +20,7 @@ import psutil
 import torch
 
 from ....cluster import memory_size
-from ....host import commit_limit
+from ....endpoint import state as endpoint_state
 from ...core.retries import caps
 from ..execution_thread import ExecutionThread
 
@@ -77,10 +77,12 @@ def measure_own_ram() -> int:
 def measure_own_gpu_memory() -> int:
     """Returns the bytes that this process holds on its GPU, without its context."""
     device = comfy.model_management.get_torch_device()
-    if device.type != "cuda":
+    if device.type == "mps":
+        return int(torch.mps.driver_allocated_memory())
+    if device.type not in ("cuda", "xpu"):
         return 0
     models = filter(None, comfy.model_management.loaded_models()) if has_dynamic_vram() else ()
-    return int(torch.cuda.memory_reserved(device) + sum(each.loaded_size() for each in models))
+    return int(getattr(torch, device.type).memory_reserved(device) + sum(each.loaded_size() for each in models))
 
 
 class PinnedLimit:
@@ -107,7 +109,7 @@ def measure_result_ram() -> int:
 
 def measure_available_ram() -> int:
     """Returns the free RAM, without the part that exceeds a container's limit or Windows' commit limit."""
-    return int(min(comfy.system_memory.virtual_memory_available(), commit_limit.read_free_bytes()))
+    return int(min(comfy.system_memory.virtual_memory_available(), endpoint_state.machine.estimate_free_commit()))
 
 
 def identify_gpu_model() -> str:
@@ -138,7 +140,7 @@ def find_commit_shortage(file_bytes: int, read_gpu_bytes: Callable[[], int]) -> 
 
     read_gpu_bytes returns the size of that GPU's memory. It is called only if the files alone exceed the limit.
     """
-    available = commit_limit.read_free_bytes() - SPARE_RAM_BYTES
+    available = endpoint_state.machine.estimate_free_commit() - SPARE_RAM_BYTES
     if file_bytes <= available or (needed := min(file_bytes, read_gpu_bytes() or file_bytes)) <= available:
         return ""
     missing = memory_size(needed - int(available))

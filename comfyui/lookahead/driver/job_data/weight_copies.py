@@ -17,7 +17,7 @@ from typing import Any
 import comfy.model_management
 import comfy.system_memory
 
-from ....host import commit_limit
+from ....endpoint import state as endpoint_state
 
 # ComfyUI evicts its copies and cached outputs to keep this share of the RAM free, within these bounds.
 HEADROOM_SHARE = 0.1
@@ -43,7 +43,8 @@ def measure_spare_ram(gpu_bytes: int = 0) -> int:
     available_bytes = comfy.system_memory.virtual_memory_available()
     default_headroom = min(max(HEADROOM_SHARE * total_bytes, MIN_HEADROOM_BYTES), MAX_HEADROOM_BYTES)
     headroom = max(default_headroom, getattr(sys.modules.get("comfy.memory_management"), "RAM_CACHE_HEADROOM", 0))
-    return int(min(available_bytes - headroom, commit_limit.read_free_bytes() - gpu_bytes) - MARGIN_BYTES)
+    commit_bytes = endpoint_state.machine.estimate_free_commit()
+    return int(min(available_bytes - headroom, commit_bytes - gpu_bytes) - MARGIN_BYTES)
 
 
 def count_allowed_growth(file_bytes: int, has_new_files: bool, direct_children: int) -> int:

@@ -13,7 +13,6 @@ import time
 from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
 
-import comfy.model_management
 import folder_paths
 import nodes
 
@@ -54,7 +53,6 @@ def describe(follows_rule: bool, allows_all_nodes: bool) -> messages.Sources:
         "comfyui": read_comfyui().digest,
         "version": str(getattr(sys.modules.get("comfyui_version"), "__version__", "")),
         "distorch": f"protocol {guest.PROTOCOL_VERSION}",
-        "device": comfy.model_management.get_torch_device().type,
         "classes": {name: digests.get(packs[name], "") for name in accepted},
         "follows_rule": follows_rule,
         "allows_all_nodes": allows_all_nodes,
@@ -75,8 +73,6 @@ def find_difference(own: messages.Sources, other: messages.Sources, classes: Col
     if own["comfyui"] != other["comfyui"]:
         versions = "" if own["version"] == other["version"] else f" ({other['version']} there, {own['version']} here)"
         return f"its ComfyUI differs from this PC's{versions}. Update both"
-    if own["device"] != other["device"]:
-        return "its ComfyUI computes on another kind of device, whose noise is not that of this PC's"
     for name in sorted(own["classes"].keys() & set(classes)):
         if not other["follows_rule"] and name not in guest.read_node_classes():
             return Reason.UNCONFINED_GUEST(node=f"the node {name}")

@@ -19,8 +19,10 @@ import folder_paths
 from ....cluster import memory_size
 from ....endpoint import state as endpoint_state
 from ....errors import ClusterError
+from ...child import gpu_choice
 from ...core import events
 from ...core.actions import StartChild, StopChild
+from ...core.gpus import GPU
 from ...core.retries import failures
 from ...core.workers import pool
 from ...core.workers.job import ClusterFault, Purpose
@@ -45,6 +47,11 @@ NORMAL_INTEGRITY = (
 )
 
 
+def _describe_device(gpu: GPU) -> messages.Device:
+    kind = gpu_choice.find_kind(gpu.device.partition(":")[0])
+    return {"name": gpu.device, "kind": kind, "model": gpu.model, "uuid": "" if gpu.uuid == gpu.device else gpu.uuid}
+
+
 class Children:
     """Only the thread of the actions starts and stops children. Any thread may use the other methods."""
 
@@ -54,7 +61,8 @@ class Children:
         # By job: it gets the end of the nodes that a child runs for a guest, which is not the end of that job.
         self.data_ends: dict[int, concurrent.futures.Future[messages.End]] = {}
         # ComfyUI-MultiGPU's nodes change ComfyUI's device later.
-        self.noise = Noise(comfy.model_management.get_torch_device(), budget.execution_thread)
+        self._device = comfy.model_management.get_torch_device()
+        self.noise = Noise(self._device, budget.execution_thread)
         self._post = post
         self._jobs = jobs
         self._budget = budget
@@ -87,9 +95,10 @@ class Children:
         on_exit = functools.partial(self._note_exit, action.child)
         try:
             find_client = endpoint_state.cluster.client
-            setup = settings.describe_comfyui(
-                known, find_client().connection.ca, action.lowers_integrity, action.gpu_uuid
-            )
+            gpu = _describe_device(action.gpu) if action.gpu else None
+            setup = settings.describe_comfyui(known, find_client().connection.ca, action.lowers_integrity, gpu)
+            setup["comfyuis_gpu"] = gpu_choice.identify(self._device)
+            setup["comfyuis_kind"] = gpu_choice.find_kind(self._device.type)
             if action.gpu_uuid:
                 self._direct_uuids[action.child] = action.gpu_uuid
             self._running[action.child] = Child(

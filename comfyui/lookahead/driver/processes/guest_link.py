@@ -15,7 +15,10 @@ import threading
 from collections.abc import Callable, Mapping
 from typing import Any
 
+import comfy.model_management
+
 from ....endpoint.guest import Stream
+from ...child import gpu_choice
 from ...core.retries import failures
 from ...protocol import channel, guest, messages
 from ...reasons import Reason
@@ -166,6 +169,7 @@ def _make_hello() -> messages.Hello:
     fast = getattr(sys.modules["comfy.cli_args"].args, "fast", None) or ()
     return {
         "type": "hello",
+        "kind": gpu_choice.find_kind(comfy.model_management.get_torch_device().type),
         "flags": sorted(loader_host.read_flags().intersection(guest.PRECISION_FLAGS)),
         "fast": sorted(str(getattr(feature, "value", feature)) for feature in fast),
     }
@@ -176,7 +180,6 @@ def _parse_sources(fields: Mapping[str, Any]) -> messages.Sources:
         "comfyui": str(fields["comfyui"]),
         "version": str(fields["version"])[:32],
         "distorch": str(fields["distorch"]),
-        "device": str(fields["device"]),
         "classes": dict(fields["classes"]),
         "follows_rule": fields.get("follows_rule") is True,
         "allows_all_nodes": fields.get("allows_all_nodes") is True,

@@ -20,8 +20,18 @@ from . import process
 
 log = logging.getLogger("distorch")
 
-# ComfyUI sets these before it imports PyTorch, but only if it runs as a program.
-VARIABLES = ("PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF", "CUBLAS_WORKSPACE_CONFIG")
+VARIABLES = (
+    # ComfyUI sets these before it imports PyTorch, but only if it runs as a program.
+    "PYTORCH_ALLOC_CONF",
+    "PYTORCH_CUDA_ALLOC_CONF",
+    "CUBLAS_WORKSPACE_CONFIG",
+    "TORCH_ROCM_AOTRITON_ENABLE_EXPERIMENTAL",
+    "OCL_SET_SVM_SIZE",
+    # The owner's start script may set these, without which PyTorch fails on some AMD and Apple GPUs.
+    "HSA_OVERRIDE_GFX_VERSION",
+    "PYTORCH_ENABLE_MPS_FALLBACK",
+    "PYTORCH_MPS_HIGH_WATERMARK_RATIO",
+)
 
 
 def write_with_all_packs() -> None:

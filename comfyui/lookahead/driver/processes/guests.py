@@ -347,9 +347,7 @@ class Guests:
             gpu = {run.action.job.gpu}
             self.unconfined = self.unconfined - gpu if link.sources["follows_rule"] else self.unconfined | gpu
         job = run.action.job
-        other = link.sources.copy()
-        if job.plan.missing_files:  # This PC has no image to compare with, so the guest's noise counts.
-            other["device"] = own["device"]
+        other = link.sources
         alike: messages.Sources = {**other, "comfyui": own["comfyui"]}  # Another version may still serve other jobs.
         compared = alike if self._versions.admits(job, own, other) else other
         if difference := sources.find_difference(own, compared, {node["class_type"] for node in prompt.values()}):

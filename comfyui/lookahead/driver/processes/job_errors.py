@@ -18,6 +18,7 @@ from ...protocol.messages import JobFailure
 from ..planning import catalog
 
 CUDA_ERROR_MEMORY_ALLOCATION = 2
+MPS_OUT_OF_MEMORY = "MPS backend out of memory"  # It begins the text of a plain RuntimeError.
 OUT_OF_MEMORY = "the child process ran out of memory on this PC's GPU"
 
 
@@ -49,7 +50,7 @@ def _is_out_of_memory(error: BaseException) -> bool:
     is_from_driver = isinstance(error, getattr(torch, "AcceleratorError", ()))
     if is_from_driver and getattr(error, "error_code", None) == CUDA_ERROR_MEMORY_ALLOCATION:
         return True
-    return isinstance(error, torch.cuda.OutOfMemoryError)
+    return isinstance(error, torch.cuda.OutOfMemoryError) or str(error).startswith(MPS_OUT_OF_MEMORY)
 
 
 def _name_error(error: BaseException) -> str:

@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 from collections.abc import Callable
+from typing import Any
 
 import torch
 
@@ -16,6 +18,7 @@ from ..execution_thread import ExecutionThread
 from ..hardware import memory
 
 MAX_COUNT = 1 << 26  # The latent of a long video has a tenth as many values.
+MAX_DIMENSIONS = 16
 DTYPES = ("bfloat16", "float16", "float32", "float64")
 MAX_KEPT_BYTES = 64 << 20  # A larger buffer is freed after its draw.
 
@@ -41,19 +44,22 @@ class Noise:
         with contextlib.suppress(IndexError):
             buffers.append(self._idle_buffers.pop())
         task = functools.partial(self._draw_and_send, request, state, send, buffers)
-        if buffers and len(buffers[0]) >= size or self._device.type == "cpu" or not memory.has_dynamic_vram():
+        may_allocate = self._device.type == "cpu" or not memory.has_dynamic_vram()
+        # MPS ends the process if two threads use it at once.
+        if (buffers and len(buffers[0]) >= size or may_allocate) and self._device.type != "mps":
             task()
         else:
             self._execution_thread.submit(task)
 
     @functools.cached_property
-    def _stream(self) -> torch.cuda.Stream:
+    def _stream(self) -> Any:
         """On the default stream, a draw would wait for the kernels of ComfyUI's running step."""
-        return torch.cuda.Stream(self._device)
+        return getattr(torch, self._device.type).Stream(self._device)
 
     def _draw_and_send(self, request: messages.Draw, state: bytes, send: Send, buffers: list[torch.Tensor]) -> None:
         try:
-            with torch.cuda.stream(self._stream) if self._device.type == "cuda" else contextlib.nullcontext():
+            has_streams = self._device.type in ("cuda", "xpu")
+            with getattr(torch, self._device.type).stream(self._stream) if has_streams else contextlib.nullcontext():
                 data = self._draw(request, state, buffers)
         except Exception as error:  # The child would wait for ever.
             send(*_describe_failure(request, error))
@@ -69,9 +75,12 @@ class Noise:
         buffer = buffers.pop()
         try:
             generator = torch.Generator(self._device)
-            generator.set_state(torch.frombuffer(bytearray(state), dtype=torch.uint8))
-            values = buffer[:size].view(getattr(torch, request["dtype"]))
-            getattr(torch, request["function"])(request["count"], generator=generator, out=values)
+            if request["seed"] is None:
+                generator.set_state(torch.frombuffer(bytearray(state), dtype=torch.uint8))
+            else:
+                generator.manual_seed(request["seed"])
+            values = buffer[:size].view(getattr(torch, request["dtype"])).view(request["shape"])
+            getattr(torch, request["function"])(request["shape"], generator=generator, out=values)
             return payload.encode([values.to("cpu", copy=True), generator.get_state()], "the noise")
         finally:
             if len(buffer) <= MAX_KEPT_BYTES:
@@ -80,10 +89,12 @@ class Noise:
 
 def _count_bytes(request: messages.Draw) -> int:
     is_valid = request["function"] in messages.RANDOM_FUNCTIONS and request["dtype"] in DTYPES
-    if not is_valid or type(request["count"]) is not int or not 0 <= request["count"] <= MAX_COUNT:
+    shape = request["shape"]
+    is_shape = len(shape) <= MAX_DIMENSIONS and all(type(size) is int and 0 <= size <= MAX_COUNT for size in shape)
+    if not is_valid or not is_shape or math.prod(shape) > MAX_COUNT:
         raise ValueError("that function, type or number of values is not supported")
     dtype: torch.dtype = getattr(torch, request["dtype"])
-    return request["count"] * dtype.itemsize
+    return math.prod(shape) * dtype.itemsize
 
 
 def _describe_failure(request: messages.Draw, error: Exception) -> tuple[messages.Reply, bytes]:

@@ -27,6 +27,8 @@ from ....client import Client
 from ....endpoint import machine
 from ....host import job_object
 from ....host.running_prompt import CHILD_VARIABLE
+from ....setup import visibility
+from ...child import gpu_choice
 from ...protocol import channel, messages
 from .relay import Relay
 
@@ -70,7 +72,7 @@ class Child:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
-            env={**environment, **VARIABLES, **(_select_gpu(setup["gpu_uuid"]) if setup["gpu_uuid"] else NO_COMPILERS)},
+            env=_make_environment(environment, setup["gpu"]),
             creationflags=job_object.CREATION_FLAGS,
         )
         self._close_job = job_object.add_process(self._process)
@@ -200,9 +202,13 @@ def _read_cpu_seconds(process: psutil.Process) -> float:
     return float(times.user + times.system)
 
 
-def _select_gpu(uuid: str) -> dict[str, str]:
-    """Returns the variables that hide all other GPUs from a direct child. Numbers would differ between programs."""
-    return {"CUDA_VISIBLE_DEVICES": f"GPU-{uuid}"}
+def _make_environment(own: Mapping[str, str], gpu: messages.Device | None) -> dict[str, str]:
+    """A GPU's number is that of the agent, which also sees the GPUs that ComfyUI hides from itself."""
+    if gpu is None:
+        return {**own, **VARIABLES, **NO_COMPILERS}
+    environment = {**visibility.widen(own), **VARIABLES}
+    gpu_choice.select(gpu, environment)
+    return environment
 
 
 def _start_thread(function: Callable[[Any], None], pipe: IO[bytes] | None) -> threading.Thread:
