@@ -108,7 +108,7 @@ def check_job(job: dict[str, Any], classes: Container[str]) -> None:
         raise Refused(f"a job has more than {MAX_NODES} nodes")
     for node in prompt.values():
         _check_node(node, prompt, classes)
-    for field in ("epoch", "code", "checked_code"):
+    for field in ("epoch", "checked_code"):
         _read(job, field, str)
     for field in ("has_fp16_accumulation", "serves_rows", "warms_up", "tries_steps"):
         _read(job, field, bool)

@@ -846,6 +846,8 @@ export type Node = {
   address: string;
   /** its owner lets direct jobs use the nodes of all installed packs */
   allows_all_nodes?: boolean;
+  /** the further memory that Windows can commit now, if the node runs in the process of the answering coordinator */
+  committable_bytes?: number;
   /** why the node cannot help: unreachable, paused, gpu_unused or other_protocol */
   condition?: string;
   /** its system can limit the native reads of a guest child */

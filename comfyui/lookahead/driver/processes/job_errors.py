@@ -19,7 +19,7 @@ from ..planning import catalog
 
 CUDA_ERROR_MEMORY_ALLOCATION = 2
 MPS_OUT_OF_MEMORY = "MPS backend out of memory"  # It begins the text of a plain RuntimeError.
-OUT_OF_MEMORY = "the child process ran out of memory on this PC's GPU"
+OUT_OF_MEMORY = "the child process ran out of memory on its GPU"
 
 
 def describe_error(error: BaseException, node_name: str) -> JobFailure:
