@@ -56,7 +56,10 @@ def start_comfyui(setup: dict[str, Any], work_folder: str, loop: asyncio.Abstrac
     flags = vars(cli_args.args)
     flags.update(setup["flags"])
     flags.update(CHILD_FLAGS)
-    flags.update({"cpu": False} if setup["gpu"] else CPU_FLAGS)  # ComfyUI itself may have another device.
+    if not setup["gpu"]:
+        flags.update(CPU_FLAGS)
+    elif not setup["comfyuis_gpu"]:  # The flags may be those of a ComfyUI that computes on the CPU.
+        flags["cpu"] = False
     if setup["fast"] is not None:
         flags["fast"] = set(cli_args.parser.parse_args(["--fast", *setup["fast"]]).fast)
     flags.update(front_end_root=work_folder, temp_directory=work_folder)  # the start-up empties the temporary folder

@@ -15,7 +15,7 @@ from .placement.routes import Engine, Route
 
 if TYPE_CHECKING:
     from ...prompts.plan import Plan
-    from .gpus import Household
+    from .gpus import GPU, Household
     from .placement.division import Partner
     from .placement.origins import StoredOrigins
     from .queued import Outputs, Queued
@@ -140,7 +140,11 @@ class StartChild(Action):
     child: int
     lowers_integrity: bool
     reason: str
-    gpu_uuid: str = ""  # It is empty for the child that prepares a guest's data on the CPU.
+    gpu: GPU | None = None  # It is None for the child that prepares a guest's data on the CPU.
+
+    @property
+    def gpu_uuid(self) -> str:
+        return self.gpu.uuid if self.gpu else ""
 
 
 @dataclass(frozen=True)

@@ -52,7 +52,7 @@ class GPU:
     lost_cause: str = ""  # Why its agent cannot open it.
     is_claimed: bool = False  # ComfyUI's workflows use it as a further GPU. At most a direct child may use it too.
     is_duplicate: bool = False  # Another agent of its PC lists it too.
-    uuid: str = ""  # It is set if a child can select this GPU, and so compute on it directly.
+    uuid: str = ""  # It is set if a child can open this GPU. A GPU without a UUID has its device's name here.
     accepts_guests: bool = False  # It is in another PC, whose agent starts a guest child for direct jobs.
     confines_guests: bool = False  # Its guest's reads are limited, so that guest also runs unlisted nodes.
     allows_all_nodes: bool = False  # Its owner lets its guest run the nodes of all installed packs.

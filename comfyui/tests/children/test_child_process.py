@@ -51,7 +51,7 @@ for name in ("pack", "folder_paths", "psutil"):
 sys.modules["pack"].__path__ = [sys.argv[1]]
 from pack.lookahead.driver.processes import process
 setup = {"argv": [], "path": [sys.argv[2], *sys.path], "secret_files": [], "lowers_integrity": True, "kernel_cache": ""}
-child = process.Child({**setup, "gpu_uuid": ""}, sys.argv[2], lambda *args: None, lambda *args: None)
+child = process.Child({**setup, "gpu": None}, sys.argv[2], lambda *args: None, lambda *args: None)
 time.sleep(60)
 """
 IMPORT = """
@@ -98,7 +98,7 @@ class Setup(unittest.TestCase):
 
     def test_only_a_direct_child_has_a_kernel_cache(self):
         known = Catalog(Permissions(), Imports())
-        cache = settings.describe_comfyui(known, gpu_uuid="0123abcd-2222")["kernel_cache"]
+        cache = settings.describe_comfyui(known, gpu={"name": "cuda:1", "uuid": "0123abcd-2222"})["kernel_cache"]
         with mock.patch.object(guest_offer.private_file, "write") as write:
             guest_offer.write(known)
         offered = json.loads(write.call_args.args[1])["setup"]
@@ -119,7 +119,7 @@ class Pipes(unittest.TestCase):
         program.write_text(ECHO.format(channel=channel.__file__), encoding="utf-8")
         self.received = queue.SimpleQueue()
         self.child = process.Child(
-            {"gpu_uuid": ""},
+            {"gpu": None},
             folder,
             on_message=lambda child, message, payload: self.received.put(message),
             on_exit=lambda child, code: self.received.put(code),

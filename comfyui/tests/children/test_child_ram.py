@@ -14,7 +14,8 @@ import comfy.model_management
 import torch
 from comfy_execution import progress
 
-from comfyui.host import commit_limit
+from comfyui.endpoint import machine
+from comfyui.endpoint import state as endpoint_state
 from comfyui.lookahead.driver.execution_thread import ExecutionThread
 from comfyui.lookahead.driver.hardware import memory
 from comfyui.lookahead.driver.job_data import weight_copies
@@ -36,7 +37,7 @@ class PC(unittest.TestCase):
                 memory.psutil, "virtual_memory", lambda: mock.Mock(total=40 * GIB, available=self.available)
             )
         )
-        self.enterContext(mock.patch.object(commit_limit, "read_free_bytes", lambda: self.commit))
+        self.enterContext(mock.patch.object(endpoint_state.machine, "estimate_free_commit", lambda: self.commit))
         clones = [types.SimpleNamespace(model=self, loaded_ram_size=lambda: self.copies) for _ in range(2)]
         self.patch(
             loaded_models=lambda: [*clones, None], free_pins=self.free_pins, ensure_pin_budget=lambda size, **_: True
@@ -112,19 +113,18 @@ class Copies(PC):
 
 
 class CommitLimit(PC):
-    def test_page_files_can_grow(self):
-        status = commit_limit.Status(ram_bytes=32 * GIB, limit_bytes=36 * GIB, uncommitted_bytes=2 * GIB)
-        for page_files, disk_gib, expected in (
-            ([], 50, 2),
-            (["", r"C:\pagefile.sys 4096 4096"], 50, 2),
-            ([r"C:\pagefile.sys 4096 8192"], 50, 6),
-            ([r"?:\pagefile.sys"], 500, 94),
-            ([r"C:\pagefile.sys 0 0"], 10, 12),
-        ):
-            with self.subTest(page_files):
-                self.assertEqual(
-                    commit_limit.count_free_bytes(status, page_files, lambda _, gib=disk_gib: gib * GIB), expected * GIB
-                )
+    def test_the_programs_figure_follows_the_ram_until_it_expires(self):
+        clock = mock.Mock(return_value=0.0)
+        own = machine.Machine(clock)
+        own.is_local = lambda node: node["name"] == "den"
+        own.note_commit([{"name": "den"}, {"name": "attic", "committable_bytes": GIB}])
+        self.assertEqual(own.estimate_free_commit(), math.inf)
+        own.note_commit([{"name": "den", "committable_bytes": 5 * GIB}])
+        for available_gib, expected_gib in ((30, 5), (28, 3), (35, 5), (10, 0)):
+            self.available = available_gib * GIB
+            self.assertEqual(own.estimate_free_commit(), expected_gib * GIB)
+        clock.return_value = machine.COMMIT_SECONDS + 1
+        self.assertEqual(own.estimate_free_commit(), math.inf)
 
     def test_it_limits_a_new_child_and_its_copies(self):
         self.commit = GIB
@@ -166,7 +166,7 @@ class NoiseBuffer(unittest.TestCase):
         self.enterContext(mock.patch.object(memory, "has_dynamic_vram", lambda: True))
 
     def ask(self, count):
-        request = {"call": 1, "function": "randn", "count": count, "dtype": "float32"}
+        request = {"call": 1, "function": "randn", "shape": [count], "seed": None, "dtype": "float32"}
         state = torch._C.Generator().manual_seed(7).get_state().numpy().tobytes()
         reader = threading.Thread(
             target=self.noise.answer, args=(request, state, lambda _, data: self.drawn.append(payload.decode(data)[0]))

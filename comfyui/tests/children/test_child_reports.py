@@ -67,7 +67,7 @@ class NewChild(Reporting):
         running = children.Children(mock.Mock(), {}, mock.Mock(), mock.Mock())
         self.enterContext(mock.patch.multiple(children, Child=mock.Mock(), settings=mock.Mock()))
         with mock.patch.object(running.reports, "wake") as wake:
-            running.start(actions.StartChild(1, True, "a test", "a"), mock.Mock())
+            running.start(actions.StartChild(1, True, "a test", make_gpu(uuid="a")), mock.Mock())
         wake.assert_called_once_with()
 
 

@@ -4,6 +4,7 @@
 """The noise of a direct child, and the calls whose results it must not send."""
 
 import logging
+import math
 import os
 import unittest
 from unittest import mock
@@ -12,9 +13,8 @@ import comfy.model_management
 import comfy.sd
 import torch
 
-from comfyui.lookahead.child import launch
 from comfyui.lookahead.child.direct_calls import DirectCalls, TiledFallback, check_finite
-from comfyui.lookahead.child.noise import Drawn, NoiseSupply, TooMuchNoise, UnknownDraw
+from comfyui.lookahead.child.noise import Drawn, NoiseSupply, UnknownDraw
 from comfyui.lookahead.driver.hardware import memory
 from comfyui.lookahead.driver.planning import files
 from comfyui.lookahead.driver.processes import noise
@@ -41,9 +41,10 @@ class Noise(unittest.TestCase):
         self.sign = -1  # ComfyUI's GPU draws other numbers.
         self.supply = NoiseSupply(self.ask)
 
-    def ask(self, function, count, dtype, state):
-        self.requests.append(count)
-        request = {"call": 1, "function": function, "count": count, "dtype": str(dtype).removeprefix("torch.")}
+    def ask(self, function, shape, dtype, state):
+        self.requests.append(math.prod(shape))
+        name = str(dtype).removeprefix("torch.")
+        request = {"call": 1, "function": function, "shape": shape, "seed": None, "dtype": name}
         with mock.patch.multiple(torch, randn=REAL_RANDN, Generator=torch._C.Generator):  # as in ComfyUI's process
             _, answer = answer_at_once(request, state.numpy().tobytes())
         values, later = payload.decode(answer)
@@ -55,6 +56,12 @@ class Noise(unittest.TestCase):
             drawn = [torch.randn(4, 8, generator=generator) for _ in range(2)]
         generator = seeded()
         self.assertTrue(all(each.equal(-torch.randn(4, 8, generator=generator)) for each in drawn))
+
+    def test_a_transposed_tensor_is_filled_in_the_order_of_its_memory(self):
+        torch.manual_seed(1)
+        with self.supply.supplying():
+            drawn = torch.randn_like(torch.empty(4, 8).T)
+        self.assertTrue(drawn.T.flatten().equal(-torch.randn(32, generator=seeded(1))))
 
     def test_the_global_generator_advances_as_in_comfyui(self):
         torch.manual_seed(1)
@@ -120,15 +127,11 @@ class Noise(unittest.TestCase):
             drawn = draw_tree()
         self.assertTrue(drawn.equal(-draw_tree()))
 
-    def test_a_videos_brownian_noise_is_not_fetched_from_an_unequal_gpu(self):
-        def draw(module):
-            with self.supply.supplying():
-                exec("torch.randn(1 << 21)", {"__name__": module, "torch": torch})
-
-        self.assertRaises(TooMuchNoise, draw, "torchsde._brownian")
-        draw("comfy.k_diffusion.sampling")
-        self.sign = 1
-        draw("torchsde._brownian")
+    def test_a_videos_brownian_noise_is_fetched_from_an_unequal_gpu(self):
+        module = {"__name__": "torchsde._brownian", "torch": torch, "seeded": seeded}
+        with self.supply.supplying():
+            exec("drawn = torch.randn(1 << 21, generator=seeded())", module)
+        self.assertTrue(module["drawn"].equal(-torch.randn(1 << 21, generator=seeded())))
 
     def test_the_rounding_of_weights_stays_on_its_gpu(self):
         module = {"__name__": "comfy.float", "torch": torch}
@@ -149,12 +152,15 @@ class Noise(unittest.TestCase):
             exec("torch.randn(9)", module)
 
     def test_comfyui_answers_a_bad_request_with_an_error(self):
-        valid = {"call": 1, "function": "randn", "count": 4, "dtype": "float32"}
+        valid = {"call": 1, "function": "randn", "shape": [4], "seed": None, "dtype": "float32"}
         state = seeded().get_state().numpy().tobytes()
         for change, data in (
             ({"function": "load"}, state),
             ({"dtype": "nn"}, state),
-            ({"count": 1 << 40}, state),
+            ({"shape": [1 << 20, 1 << 20]}, state),
+            ({"shape": [-1]}, state),
+            ({"shape": None}, state),
+            ({"seed": "x"}, b""),
             ({}, b"x"),
         ):
             with self.subTest(change):
@@ -216,13 +222,6 @@ class Calls(unittest.TestCase):
 
 
 class Resources(unittest.TestCase):
-    def test_a_child_verifies_its_gpu(self):
-        properties = mock.Mock(uuid="GPU-AB")
-        with mock.patch.object(torch.cpu, "get_device_properties", lambda _: properties, create=True):
-            launch.verify_gpu("ab")
-            self.assertRaises(launch.GPUError, launch.verify_gpu, "cd")
-        self.assertRaises(launch.GPUError, launch.verify_gpu, "ab")
-
     def test_all_processes_together_pin_no_more_than_comfyui_alone(self):
         with mock.patch.object(comfy.model_management, "MAX_PINNED_MEMORY", 30 * GIB, create=True):
             limit = memory.PinnedLimit()

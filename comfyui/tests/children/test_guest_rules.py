@@ -62,7 +62,7 @@ JOB = {
     "embeddings": {},
     "defaults": {"sampler": {"denoise": 1.0}},
 }
-HELLO = {"type": "hello", "flags": ["fp16_vae"], "fast": ["fp16_accumulation"]}
+HELLO = {"type": "hello", "kind": "cuda", "flags": ["fp16_vae"], "fast": ["fp16_accumulation"]}
 ESCAPING_NAMES = ("../a", "a/../../b", "/a", "a\\..\\..\\b", "C:a", "\\\\host\\a", "a/.. /b", "")
 ODD_VALUES = (
     None,
@@ -184,20 +184,28 @@ class Setup(unittest.TestCase):
         }
         with open(offer := os.path.join(folder, "offer"), "w", encoding="utf-8") as file:
             json.dump({"setup": own, "variables": {}}, file)
-        host = {"gpu_uuid": "GPU-AB", "scratch": folder, "secret_files": ["/key"], "kernel_cache": "/offered"}
+        gpu = {"name": "cuda:0", "kind": "cuda", "model": "", "uuid": "GPU-AB"}
+        host = {"gpu": gpu, "scratch": folder, "secret_files": ["/key"], "kernel_cache": "/offered"}
         setup = guest_setup.build(offer, host, folder)
-        guest_setup.apply_precision(setup, HELLO, guest.PRECISION_FLAGS)
+        guest_setup.apply_hello(setup, HELLO, guest.PRECISION_FLAGS)
         for path in (*setup["folders"].values(), *setup["model_folders"]["loras"][0]):
             self.assertEqual((os.path.dirname(path), os.listdir(path)), (folder, []))
         self.assertEqual({name for name, value in setup["flags"].items() if value}, {"fp16_vae", "lowvram"})
         self.assertEqual(
-            (os.environ["CUDA_VISIBLE_DEVICES"], setup["secret_files"]),
-            ("GPU-ab", ["/line", "/input", "/output", "/key"]),
+            (setup["gpu"], setup["secret_files"]),
+            (gpu, ["/line", "/input", "/output", "/key"]),
         )
         self.assertEqual(setup["owners_folders"], ["/input", "/output", "/user"])
         self.assertEqual((setup["allows_all_nodes"], setup["kernel_cache"]), (False, ""))
-        host = {"gpu_uuid": "", "scratch": folder, "secret_files": [], "allows_all_nodes": True, "kernel_cache": "/own"}
+        host = {"gpu": None, "scratch": folder, "secret_files": [], "allows_all_nodes": True, "kernel_cache": "/own"}
         self.assertEqual(guest_setup.build(offer, host, folder)["kernel_cache"], "/own")
+
+    def test_another_makers_gpu_keeps_its_own_kernels(self):
+        for kind, expected in (("cuda", {"fp16_vae", "use_sage_attention"}), ("mps", {"fp16_vae"})):
+            setup = {"flags": {}, "gpu": {"kind": kind}}
+            guest_setup.apply_hello(setup, {**HELLO, "flags": ["fp16_vae", "use_sage_attention"]}, guest.PRECISION_FLAGS)
+            self.assertEqual({name for name, value in setup["flags"].items() if value}, expected)
+            self.assertEqual(setup["comfyuis_kind"], "cuda")
 
 
 class Start(unittest.TestCase):
@@ -485,7 +493,7 @@ class Reports(unittest.TestCase):
     STEP = {"type": "progress", "id": 1, "node": "sampler", "value": 1, "total": 4}
     END = {"type": "end", "id": 1, "failed_node": "", "finished": ["loader"], "failure": None}
     COMPUTED = {"type": "computed", "id": 1}
-    DRAW = {"type": "draw", "call": 1, "function": "randn", "count": 4, "dtype": "float32"}
+    DRAW = {"type": "draw", "call": 1, "function": "randn", "shape": [4], "seed": None, "dtype": "float32"}
 
     def receive(self, *reports, job_ids=(1,)):
         """Returns the reports that a link passes on, and its failure. Nothing replies to them."""
@@ -562,7 +570,6 @@ class Code(unittest.TestCase):
             "comfyui": "a",
             "version": "0.33",
             "distorch": "b",
-            "device": "cuda",
             "classes": {"KSampler": "", "Stack": "c"},
         }
         own["follows_rule"] = True
@@ -571,7 +578,6 @@ class Code(unittest.TestCase):
             ({"comfyui": "x", "version": "0.46"}, "(0.46 there, 0.33 here). Update both"),
             ({"distorch": "x"}, "too old or too new"),
             ({"classes": {"Stack": "c"}}, "does not accept the node KSampler"),
-            ({"device": "cpu"}, "another kind of device"),
             ({"classes": {"KSampler": ""}}, "lacks the node Stack"),
             ({"classes": {"KSampler": "", "Stack": "x"}}, "its node Stack differs"),
         ):
@@ -580,7 +586,7 @@ class Code(unittest.TestCase):
         self.assertEqual(sources.find_difference(own, {**own, "classes": {"KSampler": ""}}, ["KSampler"]), "")
 
     def test_a_missing_or_other_pack_is_named(self):
-        own = {"comfyui": "a", "distorch": "b", "device": "cuda", "classes": {"Stack": "c"}, "follows_rule": True}
+        own = {"comfyui": "a", "distorch": "b", "classes": {"Stack": "c"}, "follows_rule": True}
         stack = type("Stack", (), {"RELATIVE_PYTHON_MODULE": "custom_nodes.stacks"})
         self.enterContext(mock.patch.dict(nodes.NODE_CLASS_MAPPINGS, Stack=stack))
         for classes, text in (({}, "Install the node pack stacks there"), ({"Stack": "x"}, "pack stacks on both")):
@@ -595,7 +601,7 @@ class Code(unittest.TestCase):
         self.assertEqual((guest.PROTOCOL_VERSION, form), (7, "f3906bdddeef"), advice)
 
     def test_a_guest_that_follows_no_rule_gets_only_listed_classes(self):
-        fields = {"comfyui": "a", "version": "0.33", "distorch": "b", "device": "cuda", "classes": {"KSampler": ""}}
+        fields = {"comfyui": "a", "version": "0.33", "distorch": "b", "classes": {"KSampler": ""}}
         own = {**fields, "classes": {"KSampler": "", "Later": ""}, "follows_rule": True}
         other = guest_link._parse_sources(fields)
         self.assertEqual(sources.find_difference(own, other, ["KSampler"]), "")

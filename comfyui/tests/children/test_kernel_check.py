@@ -67,6 +67,24 @@ class Kernels(unittest.TestCase):
             fault = self.kernels.find_fault()
         return fault and fault["layer"]
 
+    def test_a_gpu_without_float64_and_fp8_is_checked_in_its_other_types(self):
+        device = object()
+        kernels = kernel_check.Kernels(device)
+        move = torch.Tensor.to
+        refused = set()
+
+        def move_to_gpu(tensor, target):
+            if target is device and tensor.dtype in (torch.float64, kernel_check.FP8):
+                refused.add(tensor.dtype)
+                raise TypeError(f"this device has no {tensor.dtype}")
+            return tensor if target is device else move(tensor, target)
+
+        for factor, layer in ((1.0, None), (1.1, "the encoder's matrix product in bfloat16")):
+            with mock.patch.object(torch.Tensor, "to", move_to_gpu):
+                with GPU(lambda values, _, factor=factor: factor * values, [torch.bfloat16]):
+                    fault = kernels.find_fault()
+            self.assertEqual((fault and fault["layer"], refused), (layer, {kernel_check.FP8}))
+
     def test_an_error_of_one_percent_in_all_products_is_found(self):
         for factor in (1.01, 0.99, -1.0):
             with GPU(lambda values, _, factor=factor: factor * values):

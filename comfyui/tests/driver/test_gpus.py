@@ -181,14 +181,23 @@ class OwnGPU(Case):
 
 
 class DirectJobs(Case):
-    def test_only_nvidias_gpus_with_uuids_get_a_direct_child(self):
-        for devices, uuid in (
-            ((make_device(0), make_device(1)), make_uuid(2)),
-            ((make_device(0), make_device(1, kind="rocm")), ""),
-            ((make_device(0), make_device(1, 0, model=RTX_3060)), ""),
+    def test_each_gpu_that_comfyuis_pytorch_supports_gets_a_child(self):
+        for own_kind, second, uuid in (
+            ("cuda", make_device(1), make_uuid(2)),
+            ("cuda", make_device(1, 0, model=RTX_3060), "cuda:1"),
+            ("cuda", make_device(1, kind="rocm"), ""),
+            ("rocm", make_device(1, kind="rocm"), make_uuid(2)),
+            ("xpu", make_device(1, kind="xpu", name="xpu:1", uuid="xpu:1", model="Arc B580"), "xpu:1"),
         ):
-            (gpu,) = self.list_gpus(make_node("den", *devices))
-            self.assertEqual((gpu.uuid, bool(gpu.direct_obstacle)), (uuid, not uuid))
+            den = make_node("den", make_device(0, kind=own_kind), second)
+            (gpu,) = self.list_gpus(den, own=FIRST._replace(kind=own_kind))
+            self.assertEqual((gpu.uuid, gpu.direct_obstacle), (uuid, "" if uuid else gpus.OTHER_MAKER))
+
+    def test_a_comfyui_on_the_cpu_gets_children_if_its_pytorch_supports_the_gpus(self):
+        for cuda in ("13.0", None):
+            with mock.patch.object(torch.version, "cuda", cuda):
+                listed = self.list_gpus(make_node("den", make_device(0), make_device(1)), own=None)
+            self.assertEqual([bool(gpu.uuid) for gpu in listed], [bool(cuda)] * 2)
 
     def test_a_gpu_that_other_programs_fill_is_full(self):
         for fields, is_full in (({}, False), ({"full": True}, True)):
@@ -226,7 +235,7 @@ class DirectJobs(Case):
     def test_the_tab_says_what_would_make_another_pc_faster(self):
         for fields, own, text in (
             ({"direct_jobs": "accepted"}, FIRST, ""),
-            ({"direct_jobs": "not_allowed"}, None, "both GPUs are NVIDIA's"),
+            ({"direct_jobs": "not_allowed"}, None, 'press "Allow ComfyUI jobs"'),
             ({"direct_jobs": "not_allowed"}, FIRST, 'press "Allow ComfyUI jobs"'),
             ({"direct_jobs": "no_comfyui"}, FIRST, "the same ComfyUI as here"),
             ({}, FIRST, "another version of distorch"),
@@ -234,16 +243,16 @@ class DirectJobs(Case):
             (gpu,) = self.list_gpus(make_node("attic", make_device(0, 5), **fields), own=own)
             self.assertEqual((gpu.accepts_guests, text in gpu.direct_obstacle), (not text, True))
 
-    def test_a_comfyui_without_a_gpu_has_a_guest_only_for_missing_files(self):
-        for own, obstacle in ((FIRST, ""), (None, gpus.NOT_NVIDIA)):
-            (gpu,) = self.list_gpus(make_node("attic", make_device(0, 5), direct_jobs="accepted"), own=own)
-            self.assertEqual((gpu.accepts_guests, gpu.device_obstacle), (True, obstacle))
+    def test_each_kind_of_gpu_has_a_guest_for_each_kind_of_comfyui(self):
+        for own in (FIRST, Traits("mps"), None):
+            for kind in ("cuda", "rocm", "xpu", "mps"):
+                (gpu,) = self.list_gpus(make_node("attic", make_device(0, 0, kind=kind), direct_jobs="accepted"), own=own)
+                self.assertTrue(gpu.accepts_guests, (own, kind))
 
-    def test_two_amd_gpus_in_one_pc_have_a_device_obstacle(self):
-        for kind, obstacle in (("cuda", ""), ("rocm", gpus.NOT_NVIDIA)):
-            den = make_node("den", make_device(0, kind=kind), make_device(1, kind=kind))
-            (gpu,) = self.list_gpus(den, own=FIRST._replace(kind=kind))
-            self.assertEqual(gpu.device_obstacle, obstacle)
+    def test_a_cpu_has_a_guest_only_for_a_comfyui_without_a_gpu(self):
+        for own in (FIRST, None):
+            (gpu,) = self.list_gpus(make_node("attic", direct_jobs="accepted"), own=own)
+            self.assertEqual(gpu.accepts_guests, own is None)
 
     def test_a_guest_is_confined_if_its_agent_says_so_and_no_self_test_has_failed(self):
         for fields, unconfined, expected in (

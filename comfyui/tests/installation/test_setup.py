@@ -24,7 +24,7 @@ from comfyui import connection, page
 from comfyui.client import Client
 from comfyui.errors import ClusterError
 from comfyui.host import bundle, installed, private_file, user_settings
-from comfyui.setup import data_dirs, gpu_count, guard, marker, pipe, program, routes, screens, supervisor
+from comfyui.setup import data_dirs, guard, marker, pipe, program, routes, screens, supervisor
 from comfyui.setup.supervisor import USE_OTHER_PCS, Click, Supervisor
 from comfyui.ui import sidebar
 
@@ -71,7 +71,7 @@ class Archive(case.Connected):
         self.enterContext(mock.patch.dict(os.environ, variables, DISTORCH_DATA_DIR=self.data_dir))
         self.enterContext(mock.patch.object(bundle, "FOLDER", self.program.parent))
         self.log = self.enterContext(mock.patch.object(supervisor.log, "warning"))
-        self.count_gpus = self.enterContext(mock.patch.object(gpu_count, "count_gpus", return_value=1))
+        self.count_gpus = self.enterContext(mock.patch.object(program, "count_gpus", return_value=1))
         self.program.parent.mkdir()
         self.unpack(f"#!{sys.executable} -IS\n".encode() + (HERE / "fake_manager.py").read_bytes())
         self.supervisor = Supervisor(lambda: GREETING, lambda: self.now)

@@ -4,9 +4,7 @@
 """Use this PC's GPUs: when the tab offers it, which GPUs the manager sees, and what the tab says about a single PC."""
 
 import os
-import pathlib
 import sys
-import tempfile
 import types
 import unittest
 from unittest import mock
@@ -16,7 +14,7 @@ import torch
 from comfyui import connection
 from comfyui.gain import queues
 from comfyui.host import user_settings
-from comfyui.setup import gpu_count, readiness_screen, screens, supervisor, visibility
+from comfyui.setup import program, readiness_screen, screens, supervisor, visibility
 from comfyui.setup.visibility import ASCEND, CUDA, HIP, ONEAPI
 from comfyui.ui import sidebar
 from installation import test_setup
@@ -91,44 +89,35 @@ class Visibility(unittest.TestCase):
         cuda = {"is_initialized": lambda: True, "device_count": gpus.__len__, "get_device_properties": gpus.__getitem__}
         self.enterContext(mock.patch.multiple(torch.cuda, **cuda))
         for listed, expected in ((["GPU-aa", "GPU-bb", "GPU-cc"], "GPU-cc,GPU-aa"), (["GPU-aa"], "0,2"), ([], "0,2")):
-            with mock.patch.object(gpu_count, "list_nvidia_uuids", return_value=listed):
-                self.assertEqual(visibility.widen({CUDA: "0,2"}), {CUDA: expected})
-
-
-# This takes the place of a PyTorch for Radeon GPUs. The second of its three GPUs is integrated.
-RADEON_TORCH = """
-import os, types
-visible = os.environ.get("HIP_VISIBLE_DEVICES", "0,1,2").split(",")
-gpus = [types.SimpleNamespace(is_integrated=index == "1") for index in visible]
-cuda = types.SimpleNamespace(device_count=gpus.__len__, get_device_properties=gpus.__getitem__)
-"""
+            self.assertEqual(visibility.replace_numbers({CUDA: "0,2"}, listed.copy), {CUDA: expected})
 
 
 class Counting(unittest.TestCase):
-    def setUp(self):
-        self.folder = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
-        self.enterContext(mock.patch.dict(os.environ, PATH=str(self.folder)))
+    def count(self, listed, cuda=None, hip=None):
+        """listed has the program's output by the source."""
 
-    def count(self, cuda=None, hip=None, **variables):
-        with mock.patch.multiple(torch.version, cuda=cuda, hip=hip):
-            return gpu_count.count_gpus({"PYTHONPATH": str(self.folder), **variables})
+        def run(*arguments, environment):
+            self.assertEqual((arguments[:2], HIP in environment), (("setup", "--print-gpus"), False))
+            if arguments[2] not in listed:
+                raise program.SetupError("It is blocked.", "Allow it.")
+            return types.SimpleNamespace(stdout=listed[arguments[2]])
 
-    def test_nvidia_smi_counts_hidden_gpus(self):
-        program = self.folder / "nvidia-smi"
-        program.write_text("#!/bin/sh\nprintf 'WARNING: infoROM\\nGPU-aa\\r\\nGPU-bb\\r\\n'\n")
-        program.chmod(0o755)
-        self.assertEqual(self.count(cuda="13.0", **{CUDA: "0"}), 2)
-        self.assertEqual(gpu_count.list_nvidia_uuids(), ["GPU-aa", "GPU-bb"])
-        self.assertEqual(self.count(), 0, "a PyTorch for the CPU cannot use them")
+        give_flags(self, cuda_device="0")
+        self.enterContext(mock.patch.dict(os.environ, {HIP: "0"}))
+        with mock.patch.multiple(torch.version, cuda=cuda, hip=hip), mock.patch.object(program, "run", run):
+            return program.count_gpus()
 
-    def test_pytorch_counts_the_discrete_gpus_of_other_makers(self):
-        (self.folder / "torch.py").write_text(RADEON_TORCH)
-        self.assertEqual(self.count(hip="7.1"), 2)
-        self.assertEqual(self.count(hip="7.1", **{HIP: "0,1"}), 1)
+    def test_nvidias_driver_counts_hidden_gpus(self):
+        listed = {"nvidia": b"GPU-aa\r\nGPU-bb\r\n"}
+        self.assertEqual(self.count(listed, cuda="13.0"), 2)
+        self.assertEqual(self.count(listed), 0, "a PyTorch for the CPU cannot use them")
 
-    def test_broken_driver_counts_nothing(self):
-        (self.folder / "torch.py").write_text("raise RuntimeError('no driver')")
-        self.assertEqual(self.count(cuda="13.0"), 0)
+    def test_comfyuis_pytorch_counts_the_other_gpus(self):
+        self.assertEqual(self.count({"nvidia": b"GPU-aa\n", sys.executable: b"cuda:0\ncuda:2\n"}, hip="7.1"), 2)
+        self.assertEqual(self.count({"nvidia": b"", sys.executable: b"cuda:0\n"}, cuda="13.0"), 1)
+
+    def test_a_blocked_program_counts_nothing(self):
+        self.assertEqual(self.count({}, cuda="13.0"), 0)
 
 
 class Wording(unittest.TestCase):

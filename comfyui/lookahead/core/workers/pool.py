@@ -233,7 +233,7 @@ class Pool:
         """Starts a direct child."""
         worker = self.workers[gpu.name]
         worker.apply(now, Trigger.TAKE if worker.owns_gpu else Trigger.START_STANDBY)
-        self.start_process(now, self._add(now, gpu.name, is_for_guest=False), reason, gpu.uuid)
+        self.start_process(now, self._add(now, gpu.name, is_for_guest=False), reason, gpu)
 
     def add_for_guest(self, now: float, gpu: str) -> None:
         """Adds a child without a process, which can pass jobs to a GPU's guest at once."""
@@ -245,13 +245,13 @@ class Pool:
         self.has_started = True
         return child
 
-    def start_process(self, now: float, child: Child, reason: str, gpu_uuid: str = "") -> None:
+    def start_process(self, now: float, child: Child, reason: str, gpu: GPU | None = None) -> None:
         child.has_process = True
         child.is_ready = False
         child.idle_since = now
         child.silence = Silence(Awaited.READINESS, now)
         lowers_integrity = not self._backoffs.is_suspended(_identify_low_integrity(child))
-        self._outbox.add(StartChild(child.id, lowers_integrity, reason, gpu_uuid))
+        self._outbox.add(StartChild(child.id, lowers_integrity, reason, gpu))
 
     def start_standby_guest(self, now: float, gpu: GPU) -> None:
         self.workers[gpu.name].apply(now, Trigger.START_STANDBY)

@@ -23,7 +23,7 @@ def list_actions(machine):
     return {
         "psutil": functools.partial(_limit_ram, machine),
         "comfy.model_patcher": functools.partial(_scale_copies, machine),
-        ".host.commit_limit": functools.partial(_limit_commit, machine),
+        ".endpoint.machine": functools.partial(_limit_commit, machine),
         ".lookahead.driver.planning.files": functools.partial(_scale_files, machine),
     }
 
@@ -43,13 +43,13 @@ def _limit_ram(machine, psutil):
 
 
 def _limit_commit(machine, module):
-    def read_free_bytes():
+    def estimate_free_commit(_):
         if not machine.settings.commit_mib:
             return math.inf
         gpu_bytes = sum(sum(usage.gpus) for usage in machine.pc.usages().values())
         return max(0, machine.settings.commit_mib * MIB - _count_used_ram(machine) - gpu_bytes)
 
-    module.read_free_bytes = read_free_bytes
+    module.Machine.estimate_free_commit = estimate_free_commit
 
 
 def _scale_copies(machine, module):
