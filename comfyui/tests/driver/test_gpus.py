@@ -235,9 +235,9 @@ class DirectJobs(Case):
     def test_the_tab_says_what_would_make_another_pc_faster(self):
         for fields, own, text in (
             ({"direct_jobs": "accepted"}, FIRST, ""),
-            ({"direct_jobs": "not_allowed"}, None, 'press "Allow ComfyUI jobs"'),
-            ({"direct_jobs": "not_allowed"}, FIRST, 'press "Allow ComfyUI jobs"'),
-            ({"direct_jobs": "no_comfyui"}, FIRST, "the same ComfyUI as here"),
+            ({"direct_jobs": "not_allowed"}, None, 'Press "Allow ComfyUI jobs"'),
+            ({"direct_jobs": "not_allowed"}, FIRST, 'Press "Allow ComfyUI jobs"'),
+            ({"direct_jobs": "no_comfyui"}, FIRST, 'Press "Install ComfyUI"'),
             ({}, FIRST, "another version of distorch"),
         ):
             (gpu,) = self.list_gpus(make_node("attic", make_device(0, 5), **fields), own=own)

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from .... import boundary, nodes
 from ....endpoint import state as endpoint_state
 from ...child.gpu_choice import normalise_uuid
-from ...core.gpus import GPU, SWITCHED_OFF, Identity
+from ...core.gpus import GPU, NO_COMFYUI, SWITCHED_OFF, Identity
 from .comfyui_gpus import Traits, can_open, list_matches
 
 TIMEOUT_SECONDS = 3.0
@@ -23,14 +23,11 @@ INTEGRATED = "it is an integrated GPU"
 NO_GPU = "it has no GPU"
 MAY_BE_OWN = "it may be ComfyUI's own GPU, because PyTorch reports no UUID that tells them apart. Update PyTorch"
 # This is the reason for which a GPU of this PC has no worker.
-OTHER_MAKER = "ComfyUI's PyTorch does not support that maker's GPUs"
+OTHER_MAKER = "ComfyUI's PyTorch does not support that maker's GPUs. Run on can still use it"
 # These are the same for another PC, by its field direct_jobs.
 GUEST_OBSTACLES = {
-    "not_allowed": (
-        "that PC does not allow ComfyUI jobs. "
-        'They are faster, so press "Allow ComfyUI jobs" in its distorch tab'
-    ),
-    "no_comfyui": "that PC does not share its GPU from a ComfyUI. With the same ComfyUI as here, it would be faster",
+    "not_allowed": 'its PC does not allow ComfyUI jobs. Press "Allow ComfyUI jobs" in its distorch tab',
+    "no_comfyui": NO_COMFYUI,
 }
 NO_NODE_OUTPUTS = "this ComfyUI is too new or too old for node outputs"
 BUSY_GPU = "gpu_busy"  # The code in other_use for a program that the agent does not know.
