@@ -73,6 +73,7 @@ def check_hello(message: dict[str, Any]) -> None:
     """Raises Refused unless the first message is a messages.Hello."""
     if message.get("type") != "hello":
         raise Refused("the first message is no greeting")
+    _read(message, "kind", str)
     for field, allowed in (("flags", PRECISION_FLAGS), ("fast", FAST_FEATURES)):
         for name in _read_names(message, field, len(allowed)):
             if name not in allowed:
