@@ -8,13 +8,13 @@ import unittest
 from unittest import mock
 
 import torch
+from installation.test_single_pc import give_flags
 
 from comfyui.lookahead.child import gpu_choice, launch
 from comfyui.lookahead.child.gpu_choice import CUDA, HIP, LEVEL_ZERO, ONEAPI
 from comfyui.lookahead.child.noise import NoiseSupply, UnknownDraw
 from comfyui.lookahead.child.questions import Questions
 from comfyui.lookahead.driver.processes import noise, process
-from installation.test_single_pc import give_flags
 
 CPU = torch.device("cpu")
 REAL_RANDN = torch.randn

@@ -25,11 +25,10 @@ from comfyui.checking import exclusions, store
 from comfyui.endpoint import machine, unload
 from comfyui.endpoint import state as endpoint_state
 from comfyui.errors import ClusterError
-from comfyui.forwards import outcome, replicas
+from comfyui.forwards import outcome
 from comfyui.gain import queues
 from comfyui.lookahead.core import events
 from comfyui.lookahead.core.gpus import Household, Identity
-from comfyui.lookahead.core.placement.workflows import Demand
 from comfyui.lookahead.core.scheduler import Scheduler
 from comfyui.lookahead.core.state import State
 from comfyui.lookahead.core.workers.worker import Trigger, Worker
@@ -37,7 +36,6 @@ from comfyui.lookahead.driver import dispatcher, settings
 from comfyui.lookahead.driver.hardware import claims, comfyui_gpus, gpus, survey, workflow_devices
 from comfyui.lookahead.driver.hardware.comfyui_gpus import Traits
 from comfyui.lookahead.view import overview
-from comfyui.prompts.plan import Plan
 from comfyui.ui import sidebar
 
 CAPTURED = json.loads((pathlib.Path(__file__).parents[1] / "testdata" / "nodes.json").read_text(encoding="utf-8"))
@@ -639,48 +637,6 @@ class Claims(Case):
             may_answer.set()
             case.join_threads("distorch-vacate")
         self.client.send.assert_not_called()
-
-
-class Replicas(Case):
-    FIRST = replicas.Replica(("den",), "a", 1.0, True, "den")
-    SECOND = replicas.Replica(("den",), "a", 1.0, True, "den/cuda:1")
-
-    def read_candidates(self, listed, usage=None, choices=None):
-        target = mock.Mock(part="flux", cluster=endpoint_state.cluster)
-        reader = survey.Survey()
-        reader.read_nodes(0.0)
-        reader.update_gpus(choices or {}, usage or gpus.Usage(FIRST))
-        demand = mock.Mock(Demand, models=[target], prompts=4)
-        with mock.patch.object(replicas, "list_replicas", lambda *_, **__: listed):
-            return reader._list_candidates(0.0, demand)
-
-    def test_the_second_gpus_replica_takes_jobs_unless_it_is_withheld(self):
-        listed = [self.FIRST, self.SECOND]
-        self.assertEqual(self.read_candidates(listed).all_seconds, {"den": 1.0, "den/cuda:1": 1.0})
-        claimed = gpus.Usage(FIRST, (gpus.Claim(make_traits(2), "a workflow uses it"),))
-        for options in ({"usage": claimed}, {"choices": {f"den/GPU-{make_uuid(2)}": False}}):
-            candidates = self.read_candidates(listed, **options)
-            self.assertEqual((candidates.seconds, candidates.spare_count), ({}, 0))
-
-    def test_a_job_may_not_stay_on_a_replica_that_may_be_on_a_claimed_gpu(self):
-        scheduler = Scheduler()
-        claimed = gpus.Usage(FIRST, (gpus.Claim(make_traits(2), "a workflow uses it"),))
-        scheduler.step(0.0, events.ClusterRead(Household(gpus.list_gpus(self.answer, {}, claimed))))
-        verdicts = [scheduler.state.is_excluded(Plan(), name) for name in ("den/cuda:1", "den", "den/cuda:0", "attic")]
-        self.assertEqual(verdicts, [True, True, False, False])
-
-    def test_two_gpus_of_one_pc_that_share_each_step_are_not_idle(self):
-        first = {"node": "den", "device": "cuda:0"}
-        second = {"node": "den", "device": "cuda:1"}
-        group = {**first, "ranks": [first, second]}
-        for plan, has_idle in (([first], True), ([first, second], False), ([group], False)):
-            self.answer = {**make_answer(DEN), "plan": plan}
-            self.assertIs(self.read_candidates([self.FIRST]).has_idle, has_idle)
-
-    def test_lost_and_integrated_gpus_get_no_replica(self):
-        den = make_node("den", make_device(0), make_device(1, integrated=True), make_lost("cuda:2"), make_lost("cpu"))
-        paused = make_node("attic", make_device(0), condition="paused")
-        self.assertEqual(survey.find_usable([den, paused, make_node("cellar")]), {"den/cuda:0"})
 
 
 class Shares(Case):

@@ -98,6 +98,7 @@ class Prepared(Script):
 
     def test_early_copy_goes_to_the_gpus_pc(self):
         plan = plan_of(unchanged())
+        self.enterContext(mock.patch.object(endpoint_state.cluster, "client"))
         with mock.patch.object(copies, "CopyStarter") as starter, mock.patch.object(copies, "read_progress") as read:
             early_copies = EarlyCopies()
             early_copies.follow(0.0, [(plan, "attic/cuda:1")], [])

@@ -73,8 +73,8 @@ class Laptop(unittest.TestCase):
         host = moves.Host(find_holders=self.files.watch_holders)
         return types.SimpleNamespace(**{**vars(prompts.CATALOG), "describe_host": lambda: host})
 
-    def plan(self, prompt, mode=Mode.OTHER_PCS, refused=()):
-        return planner.make_plan(prompt, ["save"], self.make_catalog(), mode, refused)
+    def plan(self, prompt, mode=Mode.OTHER_PCS):
+        return planner.make_plan(prompt, ["save"], self.make_catalog(), mode)
 
 
 class Lists(Laptop):
@@ -184,13 +184,12 @@ class Menus(Laptop):
         cls = self.extend("UpscaleModelLoader", type("Loader", (), {"define_schema": classmethod(define_schema)}))
         self.assertIn("b.sft", cls.define_schema().inputs[0].options)
 
-    def test_subclasses_and_existing_setups_keep_their_menus(self):
+    def test_subclasses_and_setups_with_the_switch_off_keep_their_menus(self):
         cls = self.extend("UNETLoader", make_loader(unet_name=([],)))
         self.assertIn("b.sft", cls.INPUT_TYPES()["required"]["unet_name"][0])
         self.assertEqual(type("Other", (cls,), {}).INPUT_TYPES()["required"]["unet_name"], ([],))
-        for change in ({"distorch.route": ""}, {"distorch.useOtherPCs": False}):
-            self.settings.return_value = {**ON, **change}
-            self.assertEqual(cls.INPUT_TYPES()["required"]["unet_name"], ([],))
+        self.settings.return_value = {**ON, "distorch.useOtherPCs": False}
+        self.assertEqual(cls.INPUT_TYPES()["required"]["unet_name"], ([],))
 
     def test_every_replaceable_loader_has_the_folders_of_its_replacement(self):
         table = json.loads(pathlib.Path(moves.TABLE_FILE).read_text())["loaders"]
@@ -233,11 +232,6 @@ class Plans(Laptop):
         lora = node("LoraLoader", model=["model", 0], lora_name="a.sft")
         plan = self.plan(unchanged(lora=lora, sampler=sampler(model=["lora", 0])))
         self.assertEqual((plan.remote_files, plan.direct_obstacle), ({}, "a.sft is only on attic"))
-
-    def test_a_refused_loader_still_moves_if_comfyui_lacks_its_file(self):
-        self.refresh(f"vae/{AE}")
-        refused = [graph.digest(self.plan(unchanged()).moves[name].node) for name in ("clip", "vae")]
-        self.assertEqual(set(self.plan(unchanged(), refused=refused).moves), {"model", "vae"})
 
     def test_a_node_outside_the_job_gets_the_clusters_model(self):
         self.refresh(f"vae/{AE}")
