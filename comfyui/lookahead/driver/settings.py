@@ -91,7 +91,11 @@ def _list_flags() -> dict[str, Any]:
     return {name: value for name, value in flags.items() if type(value) in (bool, int, float, str)}
 
 
-def describe_comfyui(known: Catalog, lowers_integrity: bool = True, gpu_uuid: str = "") -> messages.Setup:
+def _name_kernels_folder(gpu: messages.Device) -> str:
+    return gpu["uuid"][:GPU_FOLDER_CHARACTERS] or gpu["name"].replace(":", "-")
+
+
+def describe_comfyui(known: Catalog, lowers_integrity: bool = True, gpu: messages.Device | None = None) -> messages.Setup:
     """Returns the first message to a child.
 
     The flags matter because the noise of some samplers depends on the device.
@@ -123,8 +127,10 @@ def describe_comfyui(known: Catalog, lowers_integrity: bool = True, gpu_uuid: st
         "package": __name__.rsplit(".", 2)[0],
         "scratch": "",  # process.Child creates it.
         "environment": {},
-        "kernel_cache": str(marker.find_kernels_folder() / gpu_uuid[:GPU_FOLDER_CHARACTERS]) if gpu_uuid else "",
-        "owns_gpu": bool(gpu_uuid),
-        "gpu_uuid": gpu_uuid,
+        "kernel_cache": str(marker.find_kernels_folder() / _name_kernels_folder(gpu)) if gpu else "",
+        "owns_gpu": bool(gpu),
+        "gpu": gpu,
+        "comfyuis_gpu": "",  # Children.start sets these two for a worker.
+        "comfyuis_kind": "",
         "fast": None,
     }
