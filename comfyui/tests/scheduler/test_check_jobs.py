@@ -137,8 +137,8 @@ class Checks(WithChecker):
         self.offer()
         self.end_job(node_error("out of memory"))
         self.assertEqual(self.read(), ("unchecked", 1))
-        self.assertIn("out of memory", self.describe()["lines"][0])
-        self.assertEqual([self.checker.act("attic", action) for action in (status.USE, status.AGAIN)], [False, True])
+        self.assertIn("out of memory", self.read_tab()["gpus"][0]["engine_text"])
+        self.report(events.RetryRequested())
         self.tick()
         self.assertEqual(self.read(), ("unchecked", 2))
 
@@ -149,6 +149,7 @@ class Checks(WithChecker):
         self.assertEqual((self.read(), self.list_started()), (("excluded", 1), []))
         self.checker.act("attic", status.USE)
         self.tick()
+        self.make_ready()
         self.assertEqual((self.read(), self.list_started()), (("used anyway", 1), ["1"]))
 
     def test_excluded_gpus_finished_job_is_not_used(self):

@@ -15,7 +15,7 @@ from scripted import NO_RAM, SECOND_GPU, Script
 
 from comfyui.checking.automatic import Checker
 from comfyui.lookahead.core import actions, events
-from comfyui.lookahead.core.retries import caps, failures
+from comfyui.lookahead.core.retries import failures
 from comfyui.lookahead.driver.effects import Effects
 from comfyui.lookahead.driver.hardware import memory
 from comfyui.lookahead.driver.processes import job_errors

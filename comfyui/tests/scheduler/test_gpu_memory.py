@@ -39,4 +39,4 @@ class Memory(Script):
         self.queue = []
         self.tick()
         self.assertEqual([action.flags for action in self.list_actions(actions.FreeCluster)], [{"free_memory": True}])
-        self.assertEqual(self.post(events.FreeRequested({"free_memory": True})), [])
+        self.assertEqual(self.post(events.FreeRequested({"free_memory": True})), [actions.UnloadGuest("attic")])

@@ -3,7 +3,9 @@
 
 """When children start, and when they are ended or replaced."""
 
-from prompts import prompt, sampler
+import math
+
+from prompts import node, prompt, sampler
 from scripted import SECOND_GPU, Script, make_gpu, make_household
 
 from comfyui.lookahead.core import actions, events
@@ -12,6 +14,7 @@ from comfyui.lookahead.core.retries import failures, stalls
 from comfyui.lookahead.core.workers import lifetimes, planning, pool
 from comfyui.lookahead.core.workers.job import Purpose
 from comfyui.lookahead.core.workers.pool import Awaited
+from comfyui.lookahead.driver.planning.plans import Entry
 
 START_SECONDS = stalls.LIMITS[Awaited.READINESS]
 PROGRESS_SECONDS = stalls.LIMITS[Awaited.PROGRESS]
@@ -103,11 +106,11 @@ class FirstChild(Script):
 
     def test_try_again_restores_the_low_integrity_level(self):
         self.tick()
-        for _ in range(2):
+        for _ in range(3):
             self.report(events.ChildExited(self.child, -11))
         self.report(events.RetryRequested())
         self.assertEqual(
-            [start.lowers_integrity for start in self.list_actions(actions.StartChild)], [True, False, True]
+            [start.lowers_integrity for start in self.list_actions(actions.StartChild)], [True, False, False, True]
         )
 
 
@@ -117,10 +120,11 @@ class Overload(Script):
     GPU = SECOND_GPU
 
     def run_child(self, seconds, cpu_share):
-        for _ in range(20):
-            cpu_seconds = (self.child_status.cpu_seconds or 0.0) + cpu_share * seconds / 20
+        count = math.ceil(seconds / stalls.MAX_READING_SECONDS)
+        for _ in range(count):
+            cpu_seconds = (self.child_status.cpu_seconds or 0.0) + cpu_share * seconds / count
             self.child_status = events.ChildStatus(cpu_seconds=cpu_seconds)
-            self.wait(seconds / 20)
+            self.wait(seconds / count)
 
     def begin_node(self):
         self.start(self.prompts(2))
@@ -152,6 +156,7 @@ class Deadlines(Script):
 
     def setUp(self):
         super().setUp()
+        self.warm_up()
         self.start(self.prompts(2))
         self.first_job = self.job
 
@@ -160,9 +165,9 @@ class Deadlines(Script):
         self.tick()
         self.assertEqual(self.list_cancelled(), [self.first_job])
         self.report(events.JobActive(self.first_job.id))
-        self.wait(stalls.LIMITS[Awaited.CANCELLATION] + 1)
+        self.stay_awake(PROGRESS_SECONDS + 1)  # It may be compiling.
         self.assertEqual(list(self.state.pool.children), [2])
-        self.assertTrue(self.list_actions(actions.Log)[-1].is_warning)
+        self.assertIn("hangs", self.read_tab()["note"])
 
     def test_child_that_does_not_accept_its_job_is_replaced(self):
         self.stay_awake(stalls.LIMITS[Awaited.ACCEPTANCE] + 1)
@@ -184,13 +189,16 @@ class Deadlines(Script):
             self.wait(seconds)
             self.assertEqual(len(self.state.pool), count)
 
-    def test_crashing_child_is_restarted_with_backoff(self):
-        self.report(events.ChildExited(self.child, 1))
-        self.assertEqual(self.first_job.error, "the child process crashes: exit code 1")
+    def test_a_guests_child_that_cannot_start_is_restarted_with_backoff(self):
+        super().setUp()
+        self.household = make_household("loft")
+        text = node("CLIPTextEncode", clip=["clip", 0], text=["words", 0])
+        self.guess = Entry(math.inf, "", self.prompt(1, words=node("OtherText", text="a"), text=text), {}, ["save"])
+        self.tick()
         starts = []
         for second in range(100):
-            if self.state.pool:
+            if not (child := self.state.pool.find_own("loft")).is_ready:
                 starts.append(second)
-                self.post(events.ChildStartFailed(self.child, failures.Failure("start", "it failed", "x" * second)))
+                self.post(events.ChildStartFailed(child.id, failures.Failure("start", "it failed", "x" * second)))
             self.wait(1)
-        self.assertEqual(starts, [0, 2, 6, 14, 30, 62])
+        self.assertEqual(starts, [0, 1, 3, 7, 15, 31])

@@ -26,8 +26,8 @@ class Records(Script):
         self.post(events.Noted("its model was replaced"))
         self.begin_next()
         expected = [
-            ": ComfyUI was idle when it was queued",
-            ": ComfyUI was idle when it was queued",
+            ": no other GPU is ready",
+            ": no other route would make one image clearly faster",
             "attic: it was sampled ahead",
             ": the other GPUs had other prompts to sample",
             ": its model was replaced",

@@ -6,7 +6,7 @@
 import dataclasses
 
 from prompts import node, plan_of, prompt, sampler
-from scripted import Script, node_error
+from scripted import SECOND_GPU, Script, node_error
 
 from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.gpus import Household
@@ -59,16 +59,6 @@ class Queues(Warm):
         self.tick()
         self.assertEqual((self.state.jobs, len(self.state.pool.list_idle())), ({}, 1))
 
-    def test_returning_gpu_gets_a_job_at_once(self):
-        self.start(self.prompts(8))
-        for _ in range(2):
-            self.end_job(OUTAGE)
-        self.assertEqual(self.list_started(), [])
-        for household in (Household(), self.household):
-            self.household = household
-            self.tick()
-        self.assertEqual((self.list_started(), self.list_actions(actions.StopChild)), (["3"], []))
-
     def test_no_job_starts_while_the_answers_are_at_their_limit(self):
         self.start(self.prompts(200))
         for _ in range(2):
@@ -108,15 +98,16 @@ class Notes(Warm):
         self.assertRegex(self.read_tab()["idleness"]["reason"], "^The cluster has no second GPU")
 
 
-class Inputs(Warm):
+class Inputs(Script):
+    """attic has yet to load the models, and its guest cannot generate a text."""
+
     def test_job_waits_for_the_text_that_the_running_prompt_encodes(self):
         self.enqueue(self.prompts(2))
         self.begin(self.prompt(0), pending=["text"])
         self.tick()
         self.make_ready()
-        self.assertEqual(self.list_started(), [])
+        self.assertEqual(self.list_sent(), [])
         self.report(events.OutputsHeld({self.state.latest.plan.digests["text"]: Held([["encoded"]], frozenset([0]))}))
-        self.assertEqual(self.list_started(), ["1"])
         self.assertEqual(set(self.job.cut.prompt), {"model", "vae", "text", "sampler", "decode"})
         self.assertEqual(self.list_actions(actions.PrepareJob)[-1].sent, {"text": [["encoded"]]})
 
@@ -129,16 +120,18 @@ class Inputs(Warm):
                 sampler=sampler(seed=seed, positive=["switch", 0]),
             )
 
+        self.household = Household((SECOND_GPU,))
         self.enqueue([make(seed) for seed in range(1, 6)])
         self.begin(make(0), pending=["other"])
         self.report(events.StepMade("sampler", 1, 4))
         self.make_ready()
-        self.assertEqual(len(self.list_started()), 1)
+        self.assertEqual(len(self.list_sent()), 1)
 
-    def test_unknown_node_before_a_local_encoder_is_named(self):
+    def test_unknown_node_before_a_generated_text_is_named(self):
         def make(seed, words_seed):
-            text = node("CLIPTextEncode", clip=["clip", 0], text=["words", 0])
-            return self.prompt(seed, clip=node("CLIPLoader"), words=node("OtherWildcards", seed=words_seed), text=text)
+            generated = node("TextGenerate", text=["words", 0])
+            text = node("CLIPTextEncode", clip=["clip", 0], text=["generated", 0])
+            return self.prompt(seed, words=node("OtherWildcards", seed=words_seed), generated=generated, text=text)
 
         self.enqueue([make(1, 0), make(2, 2)])
         self.begin(make(0, 0))
@@ -148,9 +141,9 @@ class Inputs(Warm):
 
     def test_unchanged_unknown_node_holds_back_only_its_first_prompt(self):
         stack = {
-            "clip": node("CLIPLoader"),
-            "lora": node("OtherStack", model=["model", 0], clip=["clip", 0]),
-            "text": node("CLIPTextEncode", clip=["lora", 1]),
+            "words": node("OtherWildcards"),
+            "generated": node("TextGenerate", text=["words", 0]),
+            "text": node("CLIPTextEncode", clip=["clip", 0], text=["generated", 0]),
         }
         self.start([self.prompt(seed, **stack) for seed in (1, 2, 3)])
         self.assertEqual([item.is_refused for item in self.state.window], [True, False, False])

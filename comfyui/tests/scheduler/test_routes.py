@@ -121,6 +121,8 @@ class Routes(Script):
         self.post(events.OutputsHeld({running.item.plan.digests["sampler"]: Held([], frozenset([0]))}))
         self.stamps = self.query(route_view.list_stamps)
         self.history = self.query(route_view.describe_history)
+        waited_seconds = self.now - running.pace.start if job else 0.0
+        fields = {"waited_seconds": waited_seconds, **fields}
         self.end(**{"has_hits": job is not None, "is_substituted": place != HERE, **fields})
         self.tick()
         return place

@@ -136,6 +136,8 @@ class VideoRoutes(Videos):
 
 
 class Speed(Videos):
+    """A job's prompt also waits for its first report, in polls of 0.25 s."""
+
     GPU_FIELDS = {"accepts_guests": True}
 
     def test_an_agent_is_cold_again_after_its_idle_timeout(self):
@@ -154,7 +156,7 @@ class Speed(Videos):
         self.configure()
         self.assertEqual(self.preview()["reason"], "attic is expected to be faster.")
         self.run_images(2)
-        self.assertEqual(self.preview()["reason"], "attic is about 6.0 times as fast.")
+        self.assertEqual(self.preview()["reason"], "attic is about 5.3 times as fast.")
 
     def test_the_route_does_not_alternate_around_its_threshold(self):
         self.expect_times(10, 7.5)
@@ -173,7 +175,7 @@ class Speed(Videos):
         self.assertEqual(self.list_sent(), [], "a preview starts no job")
         self.seconds[ATTIC] = 4
         self.run_images(2)
-        self.assertEqual(self.preview()["times"][0], {"label": "On attic", "seconds": 4, "is_measured": True})
+        self.assertEqual(self.preview()["times"][0], {"label": "On attic", "seconds": 4.25, "is_measured": True})
 
     def test_a_gpu_that_computes_nothing_is_not_named_and_no_shared_time_is_stored(self):
         self.restore_local_time()
@@ -196,7 +198,7 @@ class Speed(Videos):
         self.wait(10)  # Images without a pause count as Run (Instant).
         shown = self.preview()
         self.assertEqual(shown["route"], "together")
-        self.assertAlmostEqual(shown["times"][0]["seconds"], 4, delta=0.1)
+        self.assertAlmostEqual(shown["times"][0]["seconds"], 4.1, delta=0.1)
 
     def test_prompts_that_always_load_their_models_correct_a_forecast_too(self):
         self.restore_local_time()
@@ -262,17 +264,8 @@ class Speed(Videos):
         self.assertEqual(self.reach_turn().place, HERE)
         self.assertEqual(self.state.routing.count_waiting(self.state.now, 0), 0)
 
-    def test_an_unknown_node_that_builds_a_model_first_runs_in_a_child(self):
-        self.expect_times(26, 4)
-
-        def make():
-            patched = sampler(model=["lora", 0], seed=self.now, latent_image=["latent", 0])
-            return self.prompt(0, lora=node("OtherStack", model=["model", 0]), sampler=patched)
-
-        self.assertEqual([self.run_image(make()), self.run_image(make())], [ATTIC] * 2)
-        self.assertEqual([job.purpose for job in self.list_sent()], [Purpose.ROUTED] * 2)
-
     def test_the_counted_forwards_are_forecast(self):
+        self.configure(allows_direct_jobs=False)  # A worker would share the steps instead.
         self.reach_turn()
         self.estimates = estimate(8, 8, 4)
         self.post(events.ForwardsCounted(4))

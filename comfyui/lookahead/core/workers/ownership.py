@@ -109,7 +109,7 @@ def _change_owner(state: State, worker: Worker) -> None:
         jobs.drop(state, job, reason)
     if (child := pool.find_own(worker.gpu)) is not None:  # A guest's child stays while the agent owns its GPU.
         child.loaded = Loaded()
-    if worker.owns_gpu and state.latest is not None:
+    if worker.owns_gpu and _is_awaited(state, worker.gpu) and state.latest is not None:
         state.switch.forget_gpu(state.latest.plan, worker.gpu)
     if not worker.owns_gpu:
         worker.apply(state.now, Trigger.CLAIM)
