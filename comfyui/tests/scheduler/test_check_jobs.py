@@ -139,7 +139,7 @@ class Checks(WithChecker):
         self.assertEqual(self.read(), ("unchecked", 1))
         self.assertIn("out of memory", self.read_tab()["gpus"][0]["engine_text"])
         self.report(events.RetryRequested())
-        self.tick()
+        self.end_job()  # The worker first loads the models again.
         self.assertEqual(self.read(), ("unchecked", 2))
 
     def test_excluded_gpu_gets_no_job_until_the_override(self):

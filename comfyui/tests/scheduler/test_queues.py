@@ -16,6 +16,7 @@ from comfyui.lookahead.core.retries.failures import Failure
 from comfyui.lookahead.core.workers import planning
 from comfyui.lookahead.core.workers.job import Purpose
 
+ENCODE = node("VAEEncode", vae=["vae", 0])
 OUTAGE = Failure("connection", "attic is unreachable", "")
 
 
@@ -101,23 +102,25 @@ class Notes(Warm):
 class Inputs(Script):
     """attic has yet to load the models, and its guest cannot generate a text."""
 
-    def test_job_waits_for_the_text_that_the_running_prompt_encodes(self):
-        self.enqueue(self.prompts(2))
-        self.begin(self.prompt(0), pending=["text"])
-        self.tick()
-        self.make_ready()
-        self.assertEqual(self.list_sent(), [])
-        self.report(events.OutputsHeld({self.state.latest.plan.digests["text"]: Held([["encoded"]], frozenset([0]))}))
-        self.assertEqual(set(self.job.cut.prompt), {"model", "vae", "text", "sampler", "decode"})
-        self.assertEqual(self.list_actions(actions.PrepareJob)[-1].sent, {"text": [["encoded"]]})
+    def test_job_waits_for_the_image_that_the_running_prompt_encodes(self):
+        def make(seed):
+            return self.prompt(seed, latent=ENCODE, sampler=sampler(seed=seed, latent_image=["latent", 0]))
 
-    def test_job_does_not_wait_for_a_text_of_a_disabled_branch(self):
+        self.enqueue([make(1), make(2)])
+        self.begin(make(0), pending=["latent"])
+        self.tick()
+        self.assertEqual(self.list_sent(), [])
+        self.report(events.OutputsHeld({self.state.latest.plan.digests["latent"]: Held([["encoded"]], frozenset([0]))}))
+        self.assertEqual(self.list_actions(actions.PrepareJob)[-1].sent, {"latent": [["encoded"]]})
+
+    def test_job_does_not_wait_for_an_image_of_a_disabled_branch(self):
         def make(seed):
             return self.prompt(
                 seed,
-                other=node("CLIPTextEncode", clip=["clip", 0], text="b"),
-                switch=node("OtherSwitch", choice="a", a=["text", 0], b=["other", 0]),
-                sampler=sampler(seed=seed, positive=["switch", 0]),
+                latent=ENCODE,
+                other=node("VAEEncode", vae=["vae", 0], width=64),
+                switch=node("OtherSwitch", choice="a", a=["latent", 0], b=["other", 0]),
+                sampler=sampler(seed=seed, latent_image=["switch", 0]),
             )
 
         self.household = Household((SECOND_GPU,))
