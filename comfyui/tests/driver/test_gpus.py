@@ -106,13 +106,14 @@ class Case(unittest.TestCase):
         properties = [
             types.SimpleNamespace(name=model, uuid=make_uuid(number), total_memory=24 << 30) for number in numbers
         ]
-        backend = types.SimpleNamespace(
+        backend = mock.patch.multiple(
+            torch.cuda,
             device_count=lambda: len(numbers),
             get_device_properties=lambda device: properties[device.index],
             memory_reserved=lambda device: reserved[device.index],
         )
-        pytorch = types.SimpleNamespace(cuda=backend, device=torch.device, version=types.SimpleNamespace(hip=hip))
-        self.enterContext(mock.patch.object(comfyui_gpus, "torch", pytorch))
+        self.enterContext(backend)
+        self.enterContext(mock.patch.object(torch.version, "hip", hip))
         self.enterContext(mock.patch.object(mm, "get_torch_device", lambda: torch.device("cuda", 0)))
         return reserved
 
