@@ -50,7 +50,7 @@ class SmokeTest(unittest.TestCase):
 
     def test_a_guest_serves_it_after_the_users_first_queue(self):
         with contextlib.closing(Rig(variables=PATIENT)) as rig:
-            rig.comfyui.run(make_prompt())  # Until then, the agent keeps that GPU for its model.
+            rig.comfyui.run(make_prompt())
             rig.comfyui.wait_until("it has passed", lambda: rig.plan() and PASSED in rig.comfyui.read_log())
             self.assertEqual(rig.read_status()["gpus"][0]["engine"], "comfyui")
 

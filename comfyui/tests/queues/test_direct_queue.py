@@ -4,10 +4,10 @@
 """A queue on a second GPU of ComfyUI's PC, through the hooks and a real direct child."""
 
 import os
-import unittest
 
 import script
-from rig import NEW_SETUP, SECOND_GPU, SWITCH_ON, Rig, previews
+from rig import NEW_SETUP, SECOND_GPU, SWITCH_ON, previews
+from rig.scene import SharedRig
 from rig.workflows import LORA, MODEL, STEPS, find_seed, make_prompt, make_sampler, node
 
 
@@ -38,15 +38,8 @@ def make_wrapped_prompt(shift=0.5, **nodes):
     return make_prompt(loader=loader, model=model, sampler=make_sampler("WrapperSampler"), **nodes)
 
 
-class DirectQueue(unittest.TestCase):
-    @classmethod
-    def setUpClass(cls):
-        cls.rig = Rig(has_two_gpus=True)
-        cls.addClassCleanup(cls.rig.close)
-        cls.comfyui = cls.rig.comfyui
-        cls.rig.wait_for_status(
-            "the GPU has passed its test job", lambda status: status["readiness"]["state"] == "ready"
-        )
+class DirectQueue(SharedRig):
+    HAS_TWO_GPUS = True
 
     def setUp(self):
         self.rig.warm_up(make_ancestral_prompt())
@@ -85,7 +78,7 @@ class DirectQueue(unittest.TestCase):
         self.comfyui.open_gate(gate)
         self.assert_from_second_gpu(self.comfyui.wait_for_result(ids[1]))
 
-    def test_a_loader_that_the_agent_cannot_replace_is_served(self):
+    def test_an_fp8_loader_is_served(self):
         loader = node("UNETLoader", unet_name=MODEL, weight_dtype="fp8_e4m3fn")
         prompts = [{**make_ancestral_prompt(), "loader": loader} for _ in range(3)]
         self.rig.warm_up(prompts[0])

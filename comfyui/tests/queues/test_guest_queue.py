@@ -19,7 +19,7 @@ from unittest import mock
 import torch
 from PIL import Image
 from rig import NEW_SETUP, OTHER_PC, SWITCH_ON, Rig
-from rig.scene import measure_error
+from rig.scene import SharedRig, measure_error
 from rig.workflows import LORA, STEPS, make_prompt, make_sampler, node, write_file, write_lora
 
 MAX_ROUNDING = 1e-5
@@ -50,14 +50,13 @@ def read_oom_scores(folder):
     return scores
 
 
-class GuestScene(unittest.TestCase):
+class GuestScene(SharedRig):
     PACKS = ()
+    IS_SHARED = False  # The tests leave the other PC and the models as they have found them.
 
     @classmethod
-    def setUpClass(cls):
-        cls.rig = Rig(cls.PACKS)
-        cls.addClassCleanup(cls.rig.close)
-        cls.comfyui = cls.rig.comfyui
+    def start_rig(cls):
+        return super().start_rig() if cls.IS_SHARED else cls.enterClassContext(contextlib.closing(Rig(cls.PACKS)))
 
     def setUp(self):
         self.rig.warm_up(make_guest_prompt())
@@ -73,13 +72,12 @@ class GuestScene(unittest.TestCase):
         write_file(self.rig.models / "upscale_models" / "twice.safetensors", weights)
 
     def serve(self, prompt):
-        """Requires the other PC to make ComfyUI's own image. Returns whether a guest has made it."""
+        """Requires ComfyUI's own image from a queue, without a split model. Returns whether a guest has made it."""
         before = self.count_forwards()
-        _, served = self.rig.run_queue([make_guest_prompt(), prompt])
-        self.assertIn(f"on {OTHER_PC}", served.text, self.comfyui.read_log())
-        self.assertEqual(served.local_steps, 0)
-        self.assertLess(measure_error(served.values, self.rig.alone.run(prompt).values), MAX_ROUNDING)
-        return self.count_forwards() == before
+        _, result = self.rig.run_queue([make_guest_prompt(), prompt])
+        self.assertEqual(self.count_forwards(), before)
+        self.assertLess(measure_error(result.values, self.rig.alone.run(prompt).values), MAX_ROUNDING)
+        return result.local_steps == 0 and f"on {OTHER_PC}" in result.text
 
     def count_guests(self):
         return pathlib.Path(self.rig.cluster.dir, OTHER_PC + ".log").read_bytes().count(b"guest child started")
@@ -91,8 +89,7 @@ class GuestScene(unittest.TestCase):
 
 
 class GuestQueue(GuestScene):
-    def test_a_guest_makes_comfyuis_image_from_this_pcs_data(self):
-        self.assertTrue(self.serve(make_guest_prompt("a square")), self.read_engine())
+    IS_SHARED = True
 
     def test_this_pcs_guests_follow_the_allowed_packs(self):
         def read_trusted(**settings):
@@ -119,6 +116,8 @@ class GuestQueue(GuestScene):
 
 
 class GuestOutputs(GuestScene):
+    IS_SHARED = True
+
     def setUp(self):
         self.comfyui.request("/distorch/retry", {})
         super().setUp()
@@ -158,6 +157,8 @@ class GuestOutputs(GuestScene):
 
 
 class GuestPrecision(GuestScene):
+    IS_SHARED = True
+
     def test_one_jobs_fp16_accumulation_does_not_reach_the_next(self):
         self.write_upscaler()
         self.comfyui.request("/probe/fp16-accumulation", {"is_on": True})
@@ -224,7 +225,7 @@ class GuestReads(GuestScene):
         sampler = make_sampler(model=["lora", 0], latent_image=["shifted", 0], denoise=0.5)
         self.assertTrue(self.serve(make_guest_prompt(shifted=shifted, sampler=sampler)), self.read_engine())
 
-    def test_a_failed_self_test_leaves_an_unlisted_class_to_the_agent_without_a_failure(self):
+    def test_a_failed_self_test_refuses_an_unlisted_class_without_a_failure(self):
         pack = self.rig.root / "custom_nodes" / "probe.py"
         original = pack.read_bytes()
         self.addCleanup(self.restart_with, pack, original)

@@ -125,7 +125,7 @@ class OtherVersion(Scene):
         self.rig.alone.request("/free", {"free_memory": True})  # It may have an earlier test's upscaler.
         self.assertTrue(self.comfyui.wait_for_result(later).values.equal(self.rig.alone.run(prompt).values))
 
-    def test_the_agent_serves_until_the_proof(self) -> None:
+    def test_comfyui_computes_a_queue_until_the_proof(self) -> None:
         self.update_other_pc(FORMULA, FORMULA + b"  # A later commit.")
         self.assertIn("has yet to repeat an image", self.read_engine())
         self.assertFalse(self.serve(make_guest_prompt()))
@@ -155,7 +155,7 @@ class OtherVersionOnUnequalGPU(Scene):
         self.repeat_twice(lambda _: make_guest_prompt())
         self.assertIn("has repeated this workflow within rounding", self.comfyui.read_log())
         prompt = make_guest_prompt()
-        served = self.comfyui.run(prompt, distorch_run_on=OTHER_PC)  # The agent takes over, and rounds differently.
+        served = self.comfyui.run(prompt, distorch_run_on=OTHER_PC)  # A split model takes over, and rounds differently.
         self.assertLess(measure_error(served.values, self.rig.alone.run(prompt).values), MAX_ROUNDING)
         self.assertIn(f"KSampler.run in nodes.py {UNPROVEN}", self.read_engine())
 

@@ -3,28 +3,20 @@
 
 """Costly nodes that read or change variables give ComfyUI's own results, with a real child and a real guest."""
 
+import contextlib
 import os
-import pathlib
 import re
-import unittest
 from unittest import mock
 
 from rig import Rig
-from rig.scene import MAX_ROUNDING, measure_error
+from rig.scene import MAX_ROUNDING, STATEFUL_PACK, SharedRig, measure_error
 from rig.workflows import find_seed, make_prompt, make_sampler, node
-
-PACK = pathlib.Path(__file__).with_name("packs") / "remembering.py"
 
 
 class Worker:
-    HAS_TWO_GPUS = False
-
     @classmethod
     def setUpClass(cls):
-        cls.enterClassContext(mock.patch.dict(os.environ, DISTORCH_AGENT_DIRECT_JOBS_ALL_NODES="true"))
-        cls.rig = Rig(packs=[PACK], has_two_gpus=cls.HAS_TWO_GPUS)
-        cls.addClassCleanup(cls.rig.close)
-        cls.comfyui = cls.rig.comfyui
+        super().setUpClass()
         cls.rig.warm_up(make_prompt())
 
     def setUp(self):
@@ -80,11 +72,14 @@ class Worker:
         self.compare({"stored": stored, "save": node("SaveLatent", samples=["stored", 0], filename_prefix="image")})
 
 
-class Guest(Worker, unittest.TestCase):
-    pass
+class Guest(Worker, SharedRig):
+    @classmethod
+    def start_rig(cls):
+        cls.enterClassContext(mock.patch.dict(os.environ, DISTORCH_AGENT_DIRECT_JOBS_ALL_NODES="true"))
+        return cls.enterClassContext(contextlib.closing(Rig([STATEFUL_PACK])))
 
 
-class DirectChild(Worker, unittest.TestCase):
+class DirectChild(Worker, SharedRig):
     HAS_TWO_GPUS = True
 
     def test_a_history_has_all_messages(self):

@@ -76,8 +76,7 @@ class InFlight(unittest.TestCase):
         gate = self.comfyui.close_gate("parent", chat["wait"]["inputs"]["gate"])
         chat_id = self.comfyui.submit(chat)
         self.comfyui.wait_at_gate(gate)
-        patch = node("PassModel", model=["model", 0])  # An unknown node keeps the prompt from the agent.
-        prompt = make_prompt(patch=patch, sampler=make_sampler(model=["patch", 0]))
+        prompt = make_prompt()
         self.comfyui.close_gate("parent", find_seed(prompt), 0, script.OUT_OF_MEMORY)
         self.assert_served(prompt, self.comfyui.run(prompt))
         self.comfyui.open_gate(gate)

@@ -1,38 +1,17 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Use my other GPUs from end to end: queues go through the hooks, a confined child and two agents. See rig/."""
-
-import re
+"""Use my other GPUs from end to end: queues go through the hooks and a confined worker. See rig/."""
 
 import script
-from rig import AS_BEFORE, OTHER_PC, SWITCH_ON, THIS_PC, WITH_AGENT, previews
+from rig import OTHER_PC, SWITCH_ON, THIS_PC, previews
+from rig.comfyui import list_texts
 from rig.scene import MAX_ROUNDING, Scene, measure_error
-from rig.workflows import LORA, MODEL, STEPS, find_seed, make_prompt, make_replayed_prompt, make_sampler, node
+from rig.workflows import LORA, STEPS, add_second_sampler, find_seed, make_prompt, make_sampler, node
 
 
 def make_prompts(count, **nodes):
     return [make_prompt(**nodes) for _ in range(count)]
-
-
-def add_second_sampler(prompt, source, **inputs):
-    """Returns a prompt that saves the result of a further sampler, whose latent is from a node."""
-    second = make_sampler(latent_image=[source, 0], denoise=0.5, **inputs)
-    return {**prompt, "second": second, "save": node("SaveLatent", samples=["second", 0], filename_prefix="image")}
-
-
-def list_texts(events):
-    return [event["text"] for event in events if event["kind"] == "encoding"]
-
-
-def assert_replacement_runs(scene):
-    """Only ComfyUI's process has the replacement, as if the child lacked a pack."""
-    scene.comfyui.request("/probe/replace-function", {"factor": 2})
-    scene.addCleanup(scene.comfyui.request, "/probe/replace-function", {"factor": 0})
-    prompts = make_prompts(2)
-    served = scene.rig.run_queue(prompts)[1]
-    scene.assert_served(served)
-    scene.assertLess(measure_error(served.values, 2 * scene.rig.alone.run(prompts[1]).values), MAX_ROUNDING)
 
 
 class Queue(Scene):
@@ -83,134 +62,18 @@ class Queue(Scene):
         self.assert_served(result)
         self.assert_like_alone([prompt], [result])
 
-    def test_comfyuis_replaced_function_runs_around_the_guests_sampling(self):
-        assert_replacement_runs(self)
+    def test_a_function_that_only_comfyui_has_replaced_is_never_skipped(self):
+        """Only ComfyUI's process has the replacement, as if the guest lacked a pack."""
+        self.addCleanup(self.comfyui.request, "/distorch/retry", {})
+        self.comfyui.request("/probe/replace-function", {"factor": 2})
+        self.addCleanup(self.comfyui.request, "/probe/replace-function", {"factor": 0})
+        prompts = make_prompts(2)
+        result = self.rig.run_queue(prompts)[1]
+        self.assert_local(result)
+        self.assertLess(measure_error(result.values, 2 * self.rig.alone.run(prompts[1]).values), MAX_ROUNDING)
 
     def test_a_waiting_prompt_shows_its_jobs_previews(self):
         previews.assert_live(self, self.rig, make_prompt())
-
-
-class Agent(Scene):
-    """The other PC's agent computes forwards for a child on this PC."""
-
-    SETTINGS = WITH_AGENT
-
-    def test_run_on_gives_the_agent_no_loader_that_it_cannot_replace(self):
-        prompt = make_prompt(loader=node("UNETLoader", unet_name=MODEL, weight_dtype="fp8_e4m3fn"))
-        prompt["lora"] = node("LoraLoaderModelOnly", model=["model", 0], lora_name=LORA, strength_model=0.7)
-        prompt["sampler"]["inputs"]["model"] = ["lora", 0]
-        self.assert_local(self.comfyui.run(prompt, distorch_run_on=OTHER_PC))
-        self.assertRegex(self.read_log(), "ComfyUI computes this prompt itself, because .* stores its weights in fp8")
-
-    def test_a_sampler_that_shows_its_result_is_replayed_while_its_job_is_under_way(self):
-        prompt = make_replayed_prompt()
-        prompt_id, gate = self.rig.begin_replay(prompt, 2)
-        self.comfyui.open_gate(gate)
-        result = self.comfyui.wait_for_result(prompt_id)
-        self.assert_replayed(result)
-        self.assert_like_alone([prompt], [result])
-
-    def test_a_packs_sampler_and_patches_are_adopted(self):
-        stack = node("LoraStack", model=["model", 0], lora_name=LORA, strength_model=0.7)
-        patch = node("SeededPatch", model=["stack", 0])
-        prompt = make_prompt(stack=stack, patch=patch, sampler=make_sampler("SamplerWithModel", model=["patch", 0]))
-        self.reload_models_afterwards()
-        self.assert_served(self.run_and_compare([make_prompt(), prompt])[1])
-
-    def test_a_sampler_that_turns_out_to_show_something_is_replayed(self):
-        self.reload_models_afterwards()
-        prompts = [make_prompt(), make_prompt(sampler=make_sampler("MessagingSampler"))]
-        self.assert_replayed(self.run_and_compare(prompts)[1])
-        self.assertIn("(MessagingSampler), which saves its result, or shows more than images", self.read_log())
-
-    def test_comfyuis_replaced_function_runs_around_the_jobs_sampling(self):
-        assert_replacement_runs(self)
-
-    def test_neither_form_of_a_model_is_loaded_again(self):
-        for make, name in ((make_prompt, "KSampler"), (make_replayed_prompt, "ShowingSampler")):
-            self.rig.run_queue([make(), make()])
-            for result in self.rig.run_queue([make(), make(), make()]):
-                self.assertEqual(result.classes, [name, "SaveLatent"])
-
-    def test_a_served_sampler_does_not_pass_the_clusters_model_on(self):
-        prompts = [make_prompt(sampler=make_sampler("ShowingSamplerWithModel")) for _ in range(2)]
-        self.reload_models_afterwards()
-        self.assert_replayed(self.rig.run_queue(prompts)[1])
-        connected = add_second_sampler(prompts[1], "sampler", model=["sampler", 1])
-        result = self.comfyui.run(connected)
-        self.assert_local(result, 2 * STEPS)
-        self.assertIn("runs again in ComfyUI", self.read_log())
-        self.assert_like_alone([connected], [result])
-
-    def test_run_on_repeats_a_cached_image_on_that_pc(self):
-        prompt = make_prompt()
-        self.assert_local(self.comfyui.run(prompt))
-        result = self.comfyui.run(prompt, distorch_run_on=OTHER_PC)
-        self.assert_counts(result, 0, STEPS)
-        self.assertIn(f"Made on {OTHER_PC} in", result.text)
-        self.assert_like_alone([prompt], [result])
-
-
-class AsBefore(Scene):
-    """Without a route, the agents share a single image by the measured jobs."""
-
-    SETTINGS = {**AS_BEFORE, "distorch.directJobs": False}
-
-    def test_a_single_image_is_shared_once_the_other_pc_is_known_to_be_fast(self):
-        prompts = [make_prompt(sampler=make_sampler(cfg=2.0)) for _ in range(5)]
-        prompts[2]["text"] = node("Text", text="shared")  # An unknown node must have run in a child first.
-        self.comfyui.run(prompts[0])
-        _, held = self.rig.hold(prompts[1])
-        gates = [self.comfyui.close_gate("child", find_seed(prompts[2]), step) for step in range(1, STEPS)]
-        prompt_id = self.comfyui.submit(prompts[2])
-        for step, gate in enumerate(gates, 1):
-            self.rig.wait_for_job(prompt_id, step)
-            self.rig.plan(script.STEP_SECONDS)
-            self.comfyui.open_gate(gate)
-        self.rig.settle()
-        self.comfyui.open_gate(held)
-        self.assert_served(self.comfyui.wait_for_result(prompt_id))
-        self.rig.settle()
-        self.assert_local(self.comfyui.run(prompts[3]))
-        self.rig.write_settings({**self.SETTINGS, "distorch.shareSingleImages": True})
-        self.rig.settle()
-        shared = self.comfyui.run(prompts[4])
-        self.assert_counts(shared, 0, STEPS)
-        self.assert_like_alone(prompts[4:], [shared])
-        self.rig.write_settings({})
-        first, second = (self.comfyui.run(make_prompt()) for _ in range(2))
-        kinds = [event["kind"] for event in first.events if event["kind"] in ("free", "load")]
-        self.assertEqual((kinds[0], kinds[-1]), ("free", "load"), "the agent leaves before ComfyUI loads its model")
-        self.assertEqual((shared.select("free"), second.select("free")), ([], []))
-
-
-class OwnLoader(Scene):
-    def test_a_replica_samples_ahead_without_the_switch(self):
-        def is_one_done():
-            self.rig.find_pcs()
-            return any(row["state"] == "done" for row in self.rig.read_status()["prompts"])
-
-        self.rig.write_settings({})
-        loader = node("DistorchLoadDiffusionModel", model=MODEL, dtype="f32", virtual_vram_gb=0.0, allocation="")
-        prompts = make_prompts(3)
-        gate = self.comfyui.close_gate("parent", find_seed(prompts[0]), 2)
-        _, held = self.rig.hold(make_prompt())  # A prompt without a queue behind it would be split between both PCs.
-        ids = [self.comfyui.submit({**prompt, "model": loader}) for prompt in prompts]
-        long = make_prompt(model=loader, sampler=make_sampler(steps=100_000))  # A replica must repay its loading.
-        self.comfyui.close_gate("child", find_seed(long))
-        long_id = self.comfyui.submit(long)
-        self.rig.plan()
-        self.comfyui.open_gate(held)
-        self.comfyui.wait_at_gate(gate)
-        self.comfyui.wait_until("a replica has finished a job", is_one_done)
-        self.comfyui.request("/queue", {"delete": [long_id]})
-        self.comfyui.open_gate(gate)
-        results = [self.comfyui.wait_for_result(prompt_id) for prompt_id in ids]
-        (home,) = re.findall(r"Made on (\w+) in", results[0].text)
-        (spare,) = {THIS_PC, OTHER_PC} - {home}
-        self.assertRegex(results[1].text + results[2].text, f"Made on {spare} in .*, before its turn")
-        for prompt, result in zip(prompts, results):
-            self.assertLess(measure_error(result.values, self.rig.alone.run(prompt).values), MAX_ROUNDING)
 
 
 class Cache(Scene):
@@ -291,10 +154,10 @@ class Nodes(Scene):
         self.assertNotIn("unused", list_texts(self.comfyui.read_events() + self.comfyui.read_child_events()))
 
 
-class NodesForTheAgent(Scene):
-    """No guest may run these workflows."""
+class NodesOfPacks(Scene):
+    """No guest may run these workflows without its owner's consent."""
 
-    SETTINGS = WITH_AGENT
+    HAS_TWO_GPUS = True
 
     def read_diary(self):
         """Returns and deletes the lines that the nodes Diary have written."""
@@ -303,23 +166,11 @@ class NodesForTheAgent(Scene):
         path.unlink()
         return lines
 
-    def test_comfyui_encodes_each_text_once_and_sends_it(self):
-        texts = ["a cat", "a dog", "a bird"]
-        encoder = node("LocalEncoderLoader")
-        prompts = [make_prompt(clip=encoder, text=node("CLIPTextEncode", clip=["clip", 0], text=t)) for t in texts]
-        _, gate = self.rig.hold(make_prompt())
-        last_gate = self.comfyui.close_gate("parent", find_seed(prompts[0]))
-        ids = [self.comfyui.submit(prompt) for prompt in prompts]
-        self.comfyui.open_gate(gate)
-        self.comfyui.wait_at_gate(last_gate)
-        self.rig.settle()
-        self.comfyui.open_gate(last_gate)
-        results = [self.comfyui.wait_for_result(prompt_id) for prompt_id in ids]
-        self.assert_served(results[1])
-        self.assertEqual(list_texts(results[0].events)[:2], texts[:2])
-        self.assertEqual(sorted(list_texts(event for result in results for event in result.events)), sorted(texts))
-        self.assertFalse(set(texts) & set(list_texts(self.comfyui.read_child_events())))
-        self.assert_like_alone(prompts, results)
+    def test_a_sampler_that_turns_out_to_show_something_runs_in_comfyui(self):
+        self.reload_models_afterwards()
+        result = self.run_and_compare([make_prompt(), make_prompt(sampler=make_sampler("MessagingSampler"))])[1]
+        self.assert_local(result)
+        self.assertIn("habits.sampled", [event["event"] for event in result.select("message")])
 
     def test_a_paid_node_runs_only_at_its_turn(self):
         texts = ["a fee", "a fee", "another fee"]

@@ -4,19 +4,9 @@
 """Queues in which a job becomes wrong or is lost. ComfyUI must still make every image, and the same one."""
 
 import script
-from rig import OTHER_PC, SWITCH_ON, WITH_AGENT
+from rig import OTHER_PC, SWITCH_ON
 from rig.scene import Scene, measure_error
-from rig.workflows import (
-    LORA,
-    MODEL,
-    STEPS,
-    find_seed,
-    make_prompt,
-    make_replayed_prompt,
-    make_sampler,
-    node,
-    write_model,
-)
+from rig.workflows import LORA, MODEL, find_seed, make_prompt, make_sampler, node, write_model
 
 LATE_SECONDS = 3.0  # on the virtual clock: more than twice a step, and less than a child has to end a job
 KILL_SECONDS = 11.0  # after which a child that has not ended a cancelled job is killed
@@ -27,20 +17,15 @@ confine = lambda *args: sorted({*_confine(*args), "connection"})
 
 
 class WrongJobs(Scene):
-    """A wrong job of the agent falls back to a replay, and then to ComfyUI."""
-
-    SETTINGS = WITH_AGENT
+    """ComfyUI computes the prompt of a wrong job."""
 
     def replace_model(self, scale):
         write_model(self.rig.models / "diffusion_models" / MODEL, scale)
         self.rig.alone.request("/free", {"free_memory": True})
 
-    def test_the_answers_of_a_replaced_model_are_not_used(self):
-        """Only the job has read the old file, so ComfyUI's cache gives no hint of the replacement.
-
-        A forward's digest does not either, unlike the key of a node.
-        """
-        prompt = make_replayed_prompt()
+    def test_the_outputs_of_a_replaced_model_are_not_used(self):
+        """Only the job has read the old file, so ComfyUI's cache gives no hint of the replacement."""
+        prompt = make_prompt()
         before = self.rig.alone.run(prompt)
         self.comfyui.request("/free", {"free_memory": True})
         _, gate = self.rig.hold({"sampler": node("Pause", seed=0)})
@@ -59,28 +44,33 @@ class WrongJobs(Scene):
         self.assert_served(self.run_and_compare([make_prompt(), make_prompt()])[1])
 
     def test_a_miss_is_computed_again_and_a_second_one_pauses_the_workflow(self):
-        def run_queue(make):
-            prompts = [make_prompt(), make()]
-            prompts[1]["text"] = node("FickleText", text=str(find_seed(prompts[1])))
-            return self.run_and_compare(prompts)[1]
+        def count_jobs():
+            prompt = make_prompt()
+            prompt["text"] = node("FickleText", text=str(find_seed(prompt)))
+            _, gate = self.rig.hold(make_prompt())
+            (prompt_id,) = self.rig.queue_ahead([prompt])
+            count = self.rig.read_state()["jobs"]
+            self.comfyui.open_gate(gate)
+            result = self.comfyui.wait_for_result(prompt_id)
+            self.assert_local(result)
+            self.assert_like_alone([prompt], [result])
+            self.rig.settle()
+            return count
 
-        for make, local_steps in ((make_prompt, STEPS), (make_replayed_prompt, 0)):
-            for _ in range(2):
-                result = run_queue(make)
-                self.assert_counts(result, local_steps, STEPS - local_steps)
-                self.assertEqual(result.own_forwards, STEPS - local_steps)
-                self.assertRegex(self.rig.read_status()["note"], "was sampled again.* on attic.*FickleText")
-            self.assert_local(run_queue(make))
+        self.addCleanup(self.comfyui.request, "/distorch/retry", {})
+        self.assertEqual(count_jobs(), 1)
+        self.assertRegex(self.rig.read_status()["note"], "was sampled again.*FickleText")
+        self.assertEqual([count_jobs(), count_jobs()], [1, 0])
 
     def test_a_patch_that_differs_from_the_jobs_is_not_taken(self):
         """Its input tensors are equal, so only the model's part of the key tells them apart."""
         number = node("FickleNumber")
         lora = node("LoraLoaderModelOnly", model=["model", 0], lora_name=LORA, strength_model=["number", 0])
-        prompts = [make_prompt(number=number, lora=lora, sampler=make_sampler(model=["lora", 0])) for _ in range(2)]
-        _, first, second = self.run_and_compare([make_prompt(), *prompts])
-        self.assert_local(first)
-        self.assertIn("another result of LoraLoaderModelOnly on attic", first.text)
-        self.assertEqual(second.own_forwards, STEPS, "its replay has missed too")
+        prompt = make_prompt(number=number, lora=lora, sampler=make_sampler(model=["lora", 0]))
+        self.addCleanup(self.comfyui.request, "/distorch/retry", {})
+        result = self.run_and_compare([make_prompt(), prompt])[1]
+        self.assert_local(result)
+        self.assertIn("another result of LoraLoaderModelOnly on attic", result.text)
 
 
 class Exclusions(Scene):
@@ -142,7 +132,7 @@ class ConfinementGap(Scene):
 
 
 class LostJobs:
-    """The scenes of both following classes."""
+    """The scenes of a guest, and of a child on this PC."""
 
     def finish(self, prompt, prompt_id):
         """Returns a prompt's result, which must be that of ComfyUI alone."""
@@ -157,40 +147,17 @@ class LostJobs:
         self.comfyui.close_gate("child", find_seed(prompt), 2, action)
         return self.run_and_compare([make_prompt(), prompt])[1]
 
-    def assert_cancellable(self, prompt_id):
-        self.comfyui.request("/interrupt", {})
-        result = self.comfyui.wait_for_result(prompt_id)
-        self.assertEqual(result.messages["execution_interrupted"]["node_id"], "sampler")
-        self.assertEqual((result.local_steps, result.files), (0, []))
-        self.assertEqual(self.rig.settle()["jobs"], 0)
-
-    def test_a_pc_is_lost_during_a_job(self):
-        prompt = make_prompt()
-        _, gate = self.rig.hold(make_prompt())
-        prompt_id, _ = self.rig.begin_job(prompt, 2)
-        self.addCleanup(self.rig.restart_other_pc)
-        self.rig.lose_other_pc()
-        status = self.rig.settle()["status"]
-        self.assertEqual(status["other_pcs"], [])
-        self.assertRegex(status["note"], "was lost with its PC|the connection to that PC has ended")
-        self.comfyui.open_gate(gate)
-        self.assert_local(self.finish(prompt, prompt_id))
-
-    def test_a_bug_in_the_dispatcher_fails_no_prompt(self):
-        before_sampling = ("RouteAsked", "PromptBegan", "TurnReached", "TurnPlaced", "OutputsHeld", "SamplingBegan")
-        for event in (*before_sampling, "PlacementAsked", "StepMade", "SamplingEnded"):
-            with self.subTest(event):
-                self.comfyui.request("/probe/break", {"event": event})
-                self.assert_local(self.comfyui.run(make_prompt()))
-                self.assertIn("the test has broken the dispatcher", self.read_log())
-                self.log_start = len(self.comfyui.read_log())
-
     def test_a_node_fails_in_the_child(self):
         self.assert_local(self.fail_job(script.FAIL))
         self.assertIn("the test has made this sampler fail", self.read_log())
 
     def test_cancel_ends_the_wait_for_a_job_and_that_job(self):
-        self.assert_cancellable(self.rig.begin_wait(make_prompt(), 2)[0])
+        prompt_id, _ = self.rig.begin_wait(make_prompt(), 2)
+        self.comfyui.request("/interrupt", {})
+        result = self.comfyui.wait_for_result(prompt_id)
+        self.assertEqual(result.messages["execution_interrupted"]["node_id"], "sampler")
+        self.assertEqual((result.local_steps, result.files), (0, []))
+        self.assertEqual(self.rig.settle()["jobs"], 0)
 
     def test_deleting_a_prompt_frees_its_child_for_the_next_one(self):
         _, gate = self.rig.hold(make_prompt())
@@ -212,8 +179,26 @@ class LostJobs:
 
 
 class LostGuestJobs(LostJobs, Scene):
-    def read_engine(self):
-        return self.rig.read_status()["gpus"][0]["engine"]
+    def test_a_pc_is_lost_during_a_job(self):
+        prompt = make_prompt()
+        _, gate = self.rig.hold(make_prompt())
+        prompt_id, _ = self.rig.begin_job(prompt, 2)
+        self.addCleanup(self.rig.restart_other_pc)
+        self.rig.lose_other_pc()
+        status = self.rig.settle()["status"]
+        self.assertEqual(status["other_pcs"], [])
+        self.assertRegex(status["note"], "was lost with its PC|the connection to that PC has ended")
+        self.comfyui.open_gate(gate)
+        self.assert_local(self.finish(prompt, prompt_id))
+
+    def test_a_bug_in_the_dispatcher_fails_no_prompt(self):
+        before_sampling = ("RouteAsked", "PromptBegan", "TurnReached", "TurnPlaced", "OutputsHeld", "SamplingBegan")
+        for event in (*before_sampling, "PlacementAsked", "StepMade", "SamplingEnded"):
+            with self.subTest(event):
+                self.comfyui.request("/probe/break", {"event": event})
+                self.assert_local(self.comfyui.run(make_prompt()))
+                self.assertIn("the test has broken the dispatcher", self.read_log())
+                self.log_start = len(self.comfyui.read_log())
 
     def test_a_new_guest_repeats_the_job_after_one_crash(self):
         prompt = make_prompt()
@@ -225,43 +210,17 @@ class LostGuestJobs(LostJobs, Scene):
         self.rig.settle()
         self.comfyui.open_gate(held)
         self.assert_served(self.finish(prompt, prompt_id))
-        self.assertEqual(self.read_engine(), "comfyui")
 
-    def test_repeated_crashes_leave_the_jobs_to_the_agent_until_try_again(self):
+    def test_repeated_crashes_leave_the_prompts_to_comfyui_until_try_again(self):
         self.assert_local(self.fail_job(script.CRASH))
-        self.assertEqual(self.read_engine(), "agent")
+        self.assertTrue(self.rig.read_status()["gpus"][0]["can_retry"])
+        self.assert_local(self.rig.run_queue([make_prompt(), make_prompt()])[1])
         self.comfyui.request("/distorch/retry", {})
         self.assert_served(self.rig.run_queue([make_prompt(), make_prompt()])[1])
-        self.assertEqual(self.read_engine(), "comfyui", self.read_log())
 
 
-class LostAgentJobs(LostJobs, Scene):
-    """The job runs in a child on this PC, which sends its forwards to the agent."""
-
-    SETTINGS = WITH_AGENT
-
-    def test_a_pc_is_lost_during_a_replay(self):
-        lora = node("LoraLoaderModelOnly", model=["model", 0], lora_name=LORA, strength_model=0.8)
-        prompt = make_replayed_prompt(lora=lora, sampler=make_sampler(model=["lora", 0]))
-        prompt_id, _ = self.rig.begin_replay(prompt, 2)
-        self.addCleanup(self.rig.restart_other_pc)
-        self.rig.lose_other_pc()
-        result = self.finish(prompt, prompt_id)
-        self.assert_counts(result, STEPS, 2)
-        self.assertIn("computed with ComfyUI's own model", result.text)
-        self.assertEqual(result.classes.count("SaveLatent"), 1)
-        self.assertEqual(result.select("load"), [], "ComfyUI's own model was cached")
-        self.assert_local(self.comfyui.run(make_prompt()))
-
-    def test_a_model_that_was_built_after_a_restart_is_not_taken_for_the_clusters(self):
-        first = make_prompt()
-        patch = node("FlakyPatch", model=["model", 0], seed=find_seed(first))
-        patched = [make_replayed_prompt(patch=patch, sampler=make_sampler(model=["patch", 0])) for _ in range(2)]
-        self.reload_models_afterwards()
-        _, returned, following = self.rig.run_queue([first, *patched])
-        self.assert_local(returned)
-        self.assertIn("the test has made this patch fail", returned.text)
-        self.assert_replayed(following)
+class LostChildJobs(LostJobs, Scene):
+    HAS_TWO_GPUS = True
 
     def test_a_child_crashes(self):
         self.assert_local(self.fail_job(script.CRASH))
@@ -274,18 +233,6 @@ class LostAgentJobs(LostJobs, Scene):
         self.rig.plan(LATE_SECONDS)
         result = self.finish(prompt, prompt_id)
         self.assert_local(result)
-        self.assertIn("computed with ComfyUI's own model: attic did not answer in time", result.text)
+        self.assertIn(f"computed with ComfyUI's own model: {self.rig.helper} did not answer in time", result.text)
         self.rig.plan(KILL_SECONDS)
         self.comfyui.wait_until("the child has ended", lambda: not scratch.exists())
-
-    def test_a_child_hangs_during_a_replay(self):
-        prompt = make_replayed_prompt()
-        prompt_id, _ = self.rig.begin_replay(prompt, 2, script.HANG)
-        (scratch,) = self.comfyui.list_child_folders()
-        self.rig.plan(LATE_SECONDS)
-        self.assert_counts(self.finish(prompt, prompt_id), STEPS, 2)
-        self.rig.plan(KILL_SECONDS)
-        self.comfyui.wait_until("the child has ended", lambda: not scratch.exists())
-
-    def test_cancel_ends_a_replay_and_its_job(self):
-        self.assert_cancellable(self.rig.begin_replay(make_replayed_prompt(), 2)[0])

@@ -7,7 +7,7 @@ import re
 import urllib.error
 
 import script
-from rig import OTHER_PC, THIS_PC, WITH_AGENT
+from rig import OTHER_PC, THIS_PC, WITHOUT_WORKERS
 from rig.scene import MAX_ROUNDING, Scene, measure_error
 from rig.workflows import LORA, STEPS, find_seed, make_prompt, make_sampler, node
 
@@ -74,8 +74,8 @@ class Routes(Scene):
         prompts = [make_prompt(lora=lora, sampler=make_sampler(model=["lora", 0])) for _ in range(2)]
         self.comfyui.close_gate("parent", find_seed(prompts[0]), 0, script.OUT_OF_MEMORY)
         results = [self.comfyui.run(prompt) for prompt in prompts]
-        for prompt, result, steps in zip(prompts, results, (STEPS, self.REMOTE_STEPS), strict=True):
-            self.assert_counts(result, 0, steps)  # The first one restarts on the agent.
+        for prompt, result in zip(prompts, results, strict=True):
+            self.assert_counts(result, 0, self.REMOTE_STEPS)
             self.assertEqual(self.list_gpus(result), [OTHER_PC])
             self.assertLess(measure_error(result.values, self.rig.alone.run(prompt).values), MAX_ROUNDING)
         self.assertTrue(self.comfyui.run(prompts[0]).values.equal(results[0].values))
@@ -100,7 +100,7 @@ class Routes(Scene):
         self.addCleanup(self.comfyui.request, "/distorch/retry", {})
         self.choose("automatic")
         _, result = self.fail_second_pass("PaidText")
-        self.assert_counts(result, STEPS, STEPS)
+        self.assert_counts(result, STEPS, self.REMOTE_STEPS)
         self.assertEqual(self.list_gpus(result), ["this GPU", OTHER_PC])
 
     def test_the_page_reports_its_use(self):
@@ -121,8 +121,8 @@ class Routes(Scene):
         self.assertNotIn("distorch", self.comfyui.run(prompt).messages["execution_error"]["exception_message"])
 
 
-class AgentRoutes(Routes):
-    SETTINGS = WITH_AGENT
+class RoutesWithoutWorker(Routes):
+    SETTINGS = WITHOUT_WORKERS
     REMOTE_STEPS = STEPS
 
     def test_a_failure_of_all_gpus_together_restarts_the_prompt_in_comfyui(self):

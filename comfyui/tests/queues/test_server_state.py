@@ -6,13 +6,13 @@
 import contextlib
 import sqlite3
 
-from rig import OTHER_PC, WITH_AGENT
+from rig import OTHER_PC
 from rig.scene import Scene
 from rig.workflows import find_seed, make_prompt, make_sampler, node, write_lora
 
 
 class StartUps(Scene):
-    SETTINGS = WITH_AGENT  # No guest may run a pack's loader of LoRAs.
+    HAS_TWO_GPUS = True  # No guest may run a pack's loader of LoRAs.
 
     def run_with_lora(self, name):
         lora = node("IndexedLora", model=["model", 0], name=name)

@@ -5,11 +5,10 @@
 
 import os
 import signal
-import unittest
 
 import script
-from rig import NEW_SETUP, Rig
-from rig.scene import MAX_ROUNDING, measure_error
+from rig import NEW_SETUP
+from rig.scene import MAX_ROUNDING, SharedRig, measure_error
 from rig.workflows import LORA, MODEL, STEPS, find_seed, make_prompt, make_sampler, node
 
 
@@ -22,13 +21,9 @@ def make_guided_prompt(model="lora", **nodes):
 class Partner:
     """The partner counts as an unequal GPU, so the first step waits for it."""
 
-    HAS_TWO_GPUS = False
-
     @classmethod
     def setUpClass(cls):
-        cls.rig = Rig(has_two_gpus=cls.HAS_TWO_GPUS)
-        cls.addClassCleanup(cls.rig.close)
-        cls.comfyui = cls.rig.comfyui
+        super().setUpClass()
         cls.rig.warm_up(make_guided_prompt())
         cls.rig.write_settings(NEW_SETUP)
         cls.comfyui.request("/probe/share-single-images", {"is_on": False})
@@ -76,7 +71,7 @@ class Partner:
         return sum(event["kind"] == "load" for event in self.comfyui.read_child_events())
 
 
-class Guest(Partner, unittest.TestCase):
+class Guest(Partner, SharedRig):
     def test_an_equal_gpu_that_joins_late_causes_a_warning_only_with_another_runtime(self):
         for fields in ({}, {"runtime": "another PyTorch"}):
             self.comfyui.request("/probe/share-steps", {"is_equal": True, "joins_late": True, **fields})
@@ -85,7 +80,7 @@ class Guest(Partner, unittest.TestCase):
             self.assertEqual("may not repeat" in result.history["distorch"]["warning"], bool(fields))
 
 
-class DirectChild(Partner, unittest.TestCase):
+class DirectChild(Partner, SharedRig):
     HAS_TWO_GPUS = True
 
     def test_a_child_survives_a_cancelled_load_before_run(self):

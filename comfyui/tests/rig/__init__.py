@@ -36,8 +36,7 @@ SECOND_GPU = "den/cuda:1"
 NEW_SETUP = {switch.USE_OTHER_PCS: True, **switch.NEW_SETUP_VALUES}  # Automatic, with direct jobs.
 # Other GPUs take no virtual time, so their speed must not move single images. tests/simulation covers that choice.
 SWITCH_ON = {**NEW_SETUP, "distorch.shareSingleImages": False}
-WITH_AGENT = {**SWITCH_ON, "distorch.directJobs": False}
-AS_BEFORE = {switch.USE_OTHER_PCS: True}  # An upgraded ComfyUI has no route until its user chooses one.
+WITHOUT_WORKERS = {**SWITCH_ON, "distorch.directJobs": False}  # Other GPUs then compute only split models.
 
 
 def replace_text(path, old, new):
@@ -66,8 +65,9 @@ class Cluster(test_cluster.Cluster):
 
     names = THIS_PC, OTHER_PC
 
-    def __init__(self, models, guest_command, gates, other_models):
+    def __init__(self, models, guest_command, gates, other_models, allows_guests):
         """The other PC starts its guest children with a command. They stop at ComfyUI's gates."""
+        self._allows_guests = allows_guests
         self._gates = gates
         self._other_models = other_models
         self._shared_models = models
@@ -78,7 +78,7 @@ class Cluster(test_cluster.Cluster):
         variables = {}
         if name == OTHER_PC:
             variables["DISTORCH_AGENT_DIRECT_JOBS_COMMAND"] = json.dumps(self._guest_command)
-            variables["DISTORCH_AGENT_DIRECT_JOBS_CLIENTS"] = "tests"
+            variables["DISTORCH_AGENT_DIRECT_JOBS_CLIENTS"] = "tests" if self._allows_guests else ""
             variables[script.GATES_VARIABLE] = str(self._gates)
             variables.update(RIG_IS_OTHER_PC="1", OMP_NUM_THREADS="1")
             args = [f"{arg},{self._other_models}" if arg == self.models else arg for arg in args]
@@ -109,14 +109,14 @@ class Cluster(test_cluster.Cluster):
 
 class Rig:
     def __init__(
-        self, packs=(), flags=("--cache-classic",), settings=SWITCH_ON, has_two_gpus=False, variables=(), edits=()
+        self, packs=(), flags=("--cache-classic",), has_two_gpus=False, allows_guests=True, variables=(), edits=()
     ):
         """packs are further files or folders for custom_nodes. Call close at the end.
 
         variables are for ComfyUI's process. Each edit has a path below ComfyUI's folder, a text and its replacement.
 
         With has_two_gpus, the only helper is a second GPU of this PC, which a direct child pretends to open.
-        Otherwise the other PC starts guest children from the same ComfyUI.
+        Otherwise the other PC starts guest children from the same ComfyUI, if its owner allows them.
         """
         self.helper = SECOND_GPU if has_two_gpus else OTHER_PC
         with contextlib.ExitStack() as self._stack:
@@ -130,10 +130,11 @@ class Rig:
             self._install([*(TESTS / "rig" / "packs").glob("*.py"), *map(pathlib.Path, packs)])
             for path, old, new in edits:
                 replace_text(self.root / path, old, new)
-            self.write_settings(settings)
+            self.write_settings(SWITCH_ON)
             program = self.root / "custom_nodes" / "distorch" / "lookahead" / "child" / "program.py"
             command = [PYTHON, "-B", program, "--guest", self.folder / "user" / "user" / "distorch-guest.json"]
-            self.cluster = Cluster(self.models, command, self.folder / "user" / "gates", self.other_models)
+            gates = self.folder / "user" / "gates"
+            self.cluster = Cluster(self.models, command, gates, self.other_models, allows_guests)
             self._stack.callback(self.cluster.close)
             self._variables = dict(variables, DISTORCH_CONNECTION=self.cluster.line, DISTORCH_LOCAL_NODES=THIS_PC)
             self._variables["RIG_HAS_TWO_GPUS"] = "1" if has_two_gpus else ""
@@ -231,7 +232,7 @@ class Rig:
         self.comfyui.wait_until("the dispatcher can use the PC", is_usable)
 
     def warm_up(self, prompt):
-        """Runs a prompt in ComfyUI, and waits until the other PC has repeated it and is checked. Returns its result."""
+        """Runs a prompt in ComfyUI, and waits until the worker has repeated it and is checked. Returns its result."""
         result = self.comfyui.run(prompt)
         self.wait_for_status("the other PC has the models", lambda status: status["warm_pcs"] == [self.helper])
         self.settle()
@@ -262,16 +263,6 @@ class Rig:
             f"a job has made {steps} steps",
             lambda status: any((row["id"], row["step"]) == (prompt_id, steps) for row in status["prompts"]),
         )
-
-    def begin_replay(self, prompt, steps, action=script.WAIT):
-        """Is like begin_job, but ComfyUI has also replayed those steps. The held prompt is cancelled."""
-        self.hold(workflows.make_prompt())
-        prompt_id, gate = self.begin_job(prompt, steps, action)
-        replayed = self.comfyui.close_gate("parent", workflows.find_seed(prompt), steps)
-        self.comfyui.request("/interrupt", {})
-        self.comfyui.wait_at_gate(replayed)
-        self.comfyui.open_gate(replayed)
-        return prompt_id, gate
 
     def begin_wait(self, prompt, steps, action=script.WAIT):
         """Is like begin_job, but ComfyUI also waits for the job's sampler. The held prompt is cancelled."""

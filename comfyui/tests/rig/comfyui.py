@@ -41,13 +41,8 @@ class Result:
 
     @property
     def cluster_steps(self):
-        """The steps of the cluster's model, which may have been replayed."""
+        """The steps of a split model."""
         return len(self.select("step")) - self.local_steps
-
-    @property
-    def own_forwards(self):
-        """The number of forwards that ComfyUI has sent to the cluster for itself, and not for a child."""
-        return sum(not event["is_relayed"] for event in self.select("forward"))
 
     @property
     def classes(self):
@@ -67,6 +62,11 @@ class Result:
 def parse_event(line):
     """Is cached, because each poll reads the whole growing file. Callers must not change the result."""
     return json.loads(line)
+
+
+def list_texts(events):
+    """Returns the texts that some events have encoded."""
+    return [event["text"] for event in events if event["kind"] == "encoding"]
 
 
 def read_events(path):

@@ -1,21 +1,22 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The base class of the tests that share one rig."""
+"""The base classes of the tests that share a rig, whose start takes longer than most tests."""
 
 import atexit
 import functools
 import unittest
 
-from . import OTHER_PC, SWITCH_ON, Rig
+from . import SWITCH_ON, TESTS, Rig
 from .workflows import STEPS, make_prompt
 
 MAX_ROUNDING = 1e-4  # relative L2 error in float32. Another seed, text or model gives more than 1e-2.
+STATEFUL_PACK = TESTS / "queues" / "packs" / "remembering.py"
 
 
 @functools.cache
-def start_shared_rig():
-    rig = Rig()
+def start_shared_rig(has_two_gpus):
+    rig = Rig([STATEFUL_PACK] if has_two_gpus else [], has_two_gpus=has_two_gpus)
     atexit.register(rig.close)
     rig.comfyui.wait_until("a child starts before the first request", rig.comfyui.list_child_folders)
     return rig
@@ -25,24 +26,45 @@ def measure_error(values, expected):
     return float((values - expected).norm() / expected.norm())
 
 
-class Scene(unittest.TestCase):
-    """Begins with an idle ComfyUI, and another PC that has the models of make_prompt. A test must leave both so."""
+class SharedRig(unittest.TestCase):
+    """Runs its tests on one of the two rigs that all modules share. It restores the settings and the probe."""
 
-    SETTINGS = SWITCH_ON  # A class has WITH_AGENT if no guest may run its workflows, or if it tests the agent.
+    HAS_TWO_GPUS = False  # The worker is then a child on this PC, which may run all packs' nodes, and not a guest.
+
+    @classmethod
+    def start_rig(cls):
+        """A class that needs a rig of its own overrides this."""
+        return start_shared_rig(cls.HAS_TWO_GPUS)
+
+    @classmethod
+    def setUpClass(cls):
+        cls.rig = cls.start_rig()
+        cls.comfyui = cls.rig.comfyui
+        cls.addClassCleanup(cls.rig.write_settings, SWITCH_ON)
+        cls.addClassCleanup(cls.comfyui.request, "/distorch/retry", {})
+        cls.addClassCleanup(cls.comfyui.request, "/probe/restore", {})
+
+
+class Scene(SharedRig):
+    """Begins with an idle ComfyUI, and a worker that has the models of make_prompt. A test must leave both so."""
+
+    SETTINGS = SWITCH_ON  # A class that tests split models has WITHOUT_WORKERS.
     hanging_test = ""  # after which the rig's state is unknown
     restores_models = False
+
+    @classmethod
+    def setUpClass(cls):
+        super().setUpClass()
+        cls.has_worker = cls.SETTINGS.get("distorch.directJobs", True)
+        cls.rig.write_settings(cls.SETTINGS)
+        if cls.has_worker and not Scene.hanging_test:
+            cls.rig.warm_up(make_prompt())
 
     def setUp(self):
         self.assertFalse(Scene.hanging_test, "an earlier test has left the rig hanging")
         Scene.hanging_test = self.id()
-        self.rig = start_shared_rig()
-        self.comfyui = self.rig.comfyui
+        self.rig.settle()
         self.log_start = len(self.comfyui.read_log())
-        self.rig.write_settings(self.SETTINGS)
-        self.rig.warm_up(make_prompt())
-        (gpu,) = self.rig.read_status()["gpus"]
-        engine = "comfyui" if self.SETTINGS.get("distorch.directJobs", True) else "agent"
-        self.assertEqual(gpu["engine"], engine, gpu["engine_text"])
         self.addCleanup(self.restore_rig)
 
     def restore_rig(self):
@@ -54,7 +76,10 @@ class Scene(unittest.TestCase):
             self.comfyui.request("/distorch/retry", {})
         if self.restores_models:
             self.comfyui.request("/free", {"free_memory": True})
-        self.assert_served(self.rig.run_queue([make_prompt(), make_prompt()])[1])
+        if self.has_worker:
+            self.assert_served(self.rig.run_queue([make_prompt(), make_prompt()])[1])
+        else:
+            self.assert_local(self.comfyui.run(make_prompt()))
         Scene.hanging_test = ""
         self.assertNotRegex(self.read_log(), "ERROR distorch|Logging error")
 
@@ -71,14 +96,10 @@ class Scene(unittest.TestCase):
         self.assert_counts(result, steps, 0)
 
     def assert_served(self, result):
-        """Asserts that ComfyUI has taken each sampler's result from the other PC."""
-        self.assert_replayed(result, 0)
-
-    def assert_replayed(self, result, steps=STEPS):
-        """Asserts that the other PC had computed all steps before the prompt's turn."""
-        self.assert_counts(result, 0, steps)
-        self.assertEqual(result.own_forwards, 0, self.read_log())
-        self.assertRegex(result.text, rf"(?m)^Made on {OTHER_PC} in [\d.]+ m?s, before its turn$")
+        """Asserts that the worker had computed each sampler before the prompt's turn."""
+        self.assert_counts(result, 0, 0)
+        self.assertEqual(result.select("forward"), [], self.read_log())
+        self.assertRegex(result.text, rf"(?m)^Made on {self.rig.helper} in [\d.]+ m?s, before its turn$")
 
     def reload_models_afterwards(self):
         """Is needed after a node of another pack has received the model, and may have changed it."""

@@ -67,10 +67,10 @@ def make_prompt(**nodes):
     }
 
 
-def make_replayed_prompt(**nodes):
-    """Returns a workflow whose sampler is an output node, so that ComfyUI replays its steps."""
-    prompt = make_prompt(**nodes)
-    return {**prompt, "sampler": {**prompt["sampler"], "class_type": "ShowingSampler"}}
+def add_second_sampler(prompt, source, **inputs):
+    """Returns a prompt that saves the result of a further sampler, whose latent is from a node."""
+    second = make_sampler(latent_image=[source, 0], denoise=0.5, **inputs)
+    return {**prompt, "second": second, "save": node("SaveLatent", samples=["second", 0], filename_prefix="image")}
 
 
 def find_seed(prompt):

@@ -3,6 +3,7 @@
 
 """A node pack that makes sampling ahead independent of real time, and reports what the tab does not show."""
 
+import contextlib
 import functools
 import gc
 import importlib
@@ -46,15 +47,14 @@ def replace(owner, name, value):
 
 
 def record_forwards():
-    """A forward that ComfyUI waits for takes as long as a step of its own model."""
+    """A split model's forward takes as long as a step of ComfyUI's own model."""
     client = load("client").Client
     call = client.call
 
     def record_and_call(self, method, path, *args, **kwargs):
         if path.partition("?")[0].endswith(("/forward", "/recorded")):
-            is_relayed = threading.current_thread().name == "distorch-relay"
-            script.record("forward", is_relayed=is_relayed)
-            script.advance_clock(0 if is_relayed else script.STEP_SECONDS)
+            script.record("forward")
+            script.advance_clock(script.STEP_SECONDS)
         if path == "/v1/free":
             script.record("free")
         return call(self, method, path, *args, **kwargs)
@@ -194,6 +194,18 @@ def install(routes):
         installation.hooks.smoke_test._due.clear()
         replace(dispatcher.effects, "needs_readiness_job", False)
 
+    overrides = contextlib.ExitStack()
+
+    def override(owner, name, value):
+        overrides.callback(setattr, owner, name, getattr(owner, name))
+        setattr(owner, name, value)
+
+    @routes.post("/probe/restore")
+    async def restore_decisions(request):
+        """Undoes share-single-images and share-steps, for the next test on a shared rig."""
+        overrides.close()
+        return web.json_response({})
+
     def count(state):
         return {
             "plans_begun": plans.begun,
@@ -246,7 +258,7 @@ def install(routes):
             engine = situation.options.get(core.TOGETHER, core.Option()).engine  # An image has no such option.
             return core.Route(core.TOGETHER, "the test says so", engine=engine)
 
-        replace(core, "_choose_fastest", choose)
+        override(core, "_choose_fastest", choose)
         return web.json_response({})
 
     verdict = load("checking.verdict")
@@ -287,12 +299,12 @@ def install(routes):
             partner = situations.Partner(gpu.name, gpu.key, 50, is_equal)
             return situations.Sharing(partner, situations.route_times.Timing(1.0), is_ready=True)
 
-        replace(situations, "_find_sharing", (lambda *_: None) if is_equal is None else share_always)
+        override(situations, "_find_sharing", (lambda *_: None) if is_equal is None else share_always)
         waiting = load("lookahead.core.placement.partners")
-        replace(waiting, "_is_worth_waiting", lambda *_: True)  # A busy machine must not decide a test.
-        replace(waiting, "_is_about_to_join", lambda *_: True)
-        replace(sampling, "_send", send_late if fields.get("joins_late") else send_rows)
-        replace(steps, "describe_runtime", lambda: fields.get("runtime", describe_runtime()))
+        override(waiting, "_is_worth_waiting", lambda *_: True)  # A busy machine must not decide a test.
+        override(waiting, "_is_about_to_join", lambda *_: True)
+        override(sampling, "_send", send_late if fields.get("joins_late") else send_rows)
+        override(steps, "describe_runtime", lambda: fields.get("runtime", describe_runtime()))
         return web.json_response({})
 
     memory = load("lookahead.driver.hardware.memory")
