@@ -31,6 +31,8 @@ const (
 	loraName  = `风格\style.safetensors`
 )
 
+const splitEngine = "agent" // in a prompt's history
+
 // findPortable returns the user profile with the portable build, ComfyUI's folder and its Python.
 func findPortable(t *testing.T) (profile, dir, python string) {
 	profile = filepath.FromSlash(os.Getenv("COMFYUI_PROFILE"))
@@ -89,7 +91,7 @@ func TestPortableComfyUI(t *testing.T) {
 	second.start(join...)
 	compare(0.5)
 
-	comfy.requireServedQueue()
+	comfy.requireSplitModelOnlyOnRequest()
 }
 
 // requireDeploymentOn checks that a deployment which excludes other nodes has its only stage on the named one.
@@ -239,8 +241,8 @@ func (c comfyUI) demoPrompt() (p prompt) {
 	return p
 }
 
-// requireServedQueue checks that the second PC samples a queued prompt of a workflow with ComfyUI's own loader.
-func (c comfyUI) requireServedQueue() {
+// requireSplitModelOnlyOnRequest checks that the second PC, which has no worker, takes no queued prompt, but obeys "Run on".
+func (c comfyUI) requireSplitModelOnlyOnRequest() {
 	settings := createParent(c.t, c.dir, "user", "default", "comfy.settings.json")
 	stored := `{"distorch.useOtherPCs": true, "distorch.route": "automatic", "distorch.shareSingleImages": false}`
 	check(c.t, os.WriteFile(settings, []byte(stored), 0o600))
@@ -250,28 +252,30 @@ func (c comfyUI) requireServedQueue() {
 		p["6"].Inputs["seed"] = seed
 		return p
 	}
-	var sidebar struct {
-		LastQueue struct{ Shares map[string]float64 } `json:"last_queue"`
-		Lookahead struct {
-			WarmPCs []string `json:"warm_pcs"`
-		}
-	}
-	c.run(unchanged(0))
-	await(withDeadline(c.t), c.t, c.process, "the second PC's warm-up", func() bool {
-		c.request(http.MethodGet, "/api/distorch/sidebar", nil, &sidebar)
-		return len(sidebar.Lookahead.WarmPCs) > 0
-	})
-	var ids []string
-	for seed := 1; seed <= 12; seed++ {
-		ids = append(ids, c.queue(unchanged(seed)))
-	}
+	ids := []string{c.queue(unchanged(0)), c.queue(unchanged(1)), c.queue(unchanged(2))}
 	for _, id := range ids {
 		requireRedOnBlue(c.t, c.finish(id))
+		if got := c.readOrigin(id); got.Route != "here" {
+			c.t.Errorf("a queued prompt has the origin %+v, although the second PC has no worker", got)
+		}
 	}
-	raw := c.request(http.MethodGet, "/api/distorch/sidebar", nil, &sidebar)
-	if sidebar.LastQueue.Shares["second"] == 0 {
-		c.t.Errorf("the second PC served no prompt: %s", raw)
+	id := c.queueOn("second", unchanged(3))
+	requireRedOnBlue(c.t, c.finish(id))
+	if got := c.readOrigin(id); got.Route == "here" || got.Engine != splitEngine {
+		c.t.Errorf("Run on second has the origin %+v, want a split model on that PC", got)
 	}
+}
+
+// origin says where a sampler has run.
+type origin struct{ Route, Engine string }
+
+// readOrigin returns the origin of node 6 from the history of a finished prompt.
+func (c comfyUI) readOrigin(id string) origin {
+	var history map[string]struct {
+		Distorch struct{ Samplers map[string]origin }
+	}
+	c.request(http.MethodGet, "/api/history/"+id, nil, &history)
+	return history[id].Distorch.Samplers["6"]
 }
 
 // run executes a prompt, and returns the file that its node 8 saved.

@@ -146,13 +146,7 @@ func (c comfyUI) runDirectQueue(sampler string, want [][]byte) (served int) {
 }
 
 func (c comfyUI) isServedDirectly(id string) bool {
-	var history map[string]struct {
-		Distorch struct {
-			Samplers map[string]struct{ Route, Engine string }
-		}
-	}
-	c.request(http.MethodGet, "/api/history/"+id, nil, &history)
-	sampler := history[id].Distorch.Samplers["6"]
+	sampler := c.readOrigin(id)
 	return sampler.Route != "here" && sampler.Engine == directEngine
 }
 
