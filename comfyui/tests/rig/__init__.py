@@ -109,7 +109,14 @@ class Cluster(test_cluster.Cluster):
 
 class Rig:
     def __init__(
-        self, packs=(), flags=("--cache-classic",), has_two_gpus=False, allows_guests=True, variables=(), edits=()
+        self,
+        packs=(),
+        flags=("--cache-classic",),
+        settings=SWITCH_ON,
+        has_two_gpus=False,
+        allows_guests=True,
+        variables=(),
+        edits=(),
     ):
         """packs are further files or folders for custom_nodes. Call close at the end.
 
@@ -130,7 +137,7 @@ class Rig:
             self._install([*(TESTS / "rig" / "packs").glob("*.py"), *map(pathlib.Path, packs)])
             for path, old, new in edits:
                 replace_text(self.root / path, old, new)
-            self.write_settings(SWITCH_ON)
+            self.write_settings(settings)
             program = self.root / "custom_nodes" / "distorch" / "lookahead" / "child" / "program.py"
             command = [PYTHON, "-B", program, "--guest", self.folder / "user" / "user" / "distorch-guest.json"]
             gates = self.folder / "user" / "gates"
