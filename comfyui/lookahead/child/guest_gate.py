@@ -102,11 +102,8 @@ class Gate:
             "targets": job["targets"],
             "extra_data": {},
             "inputs": job["inputs"],
-            "own_model_bytes": 0,
-            "gpu_bytes": 0,
-            "replica": "",
             "sampled": job["sampled"],
-            "final": {node: node for node in job["final"]},
+            "final": job["final"],
             "saving": [],
             "unexpandable": list(prompt),
             "serves_rows": job["serves_rows"],
@@ -115,12 +112,10 @@ class Gate:
             "source_files": job["source_files"],
             "checked_code": job["checked_code"],
             "adoptable": job["adoptable"],
-            "code": job["code"],
             "exported": job["exported"],
             "skipped_loaders": job["skipped_loaders"],
             "gpu_model": "",
             "has_fp16_accumulation": job["has_fp16_accumulation"],
-            "expects_replay": False,
             "returned": job["returned"],
             "direct_children": 0,  # A prompt of the owner's ComfyUI ends this process.
             "copy_growth_bytes": None,
@@ -191,7 +186,7 @@ class Gate:
 
     def report_usage(self, is_working: bool, is_on_standby: bool = False) -> None:
         """Tells the agent which load and memory of the GPU are not those of the owner's programs."""
-        has_context = comfy.model_management.get_torch_device().type == "cuda"
+        has_context = comfy.model_management.get_torch_device().type != "cpu"
         gpu_bytes = memory.CONTEXT_BYTES + memory.measure_own_gpu_memory() if has_context else 0
         self._send_control(
             {"type": "usage", "is_working": is_working, "gpu_bytes": gpu_bytes, "is_on_standby": is_on_standby}

@@ -20,8 +20,18 @@ from . import process
 
 log = logging.getLogger("distorch")
 
-# ComfyUI sets these before it imports PyTorch, but only if it runs as a program.
-VARIABLES = ("PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF", "CUBLAS_WORKSPACE_CONFIG")
+VARIABLES = (
+    # ComfyUI sets these before it imports PyTorch, but only if it runs as a program.
+    "PYTORCH_ALLOC_CONF",
+    "PYTORCH_CUDA_ALLOC_CONF",
+    "CUBLAS_WORKSPACE_CONFIG",
+    "TORCH_ROCM_AOTRITON_ENABLE_EXPERIMENTAL",
+    "OCL_SET_SVM_SIZE",
+    # The owner's start script may set these, without which PyTorch fails on some AMD and Apple GPUs.
+    "HSA_OVERRIDE_GFX_VERSION",
+    "PYTORCH_ENABLE_MPS_FALLBACK",
+    "PYTORCH_MPS_HIGH_WATERMARK_RATIO",
+)
 
 
 def write_with_all_packs() -> None:
@@ -32,7 +42,7 @@ def write_with_all_packs() -> None:
 
 def write(known: Catalog) -> None:
     """Call it after ComfyUI has imported its packs. The file allows nothing by itself."""
-    setup = settings.describe_comfyui(known, "")
+    setup = settings.describe_comfyui(known)
     # The agent adds its own secrets, which lie beside the model copies.
     setup["secret_files"] = [*connection.list_secret_files(), str(marker.find_kernels_folder())]
     variables = {name: os.environ[name] for name in VARIABLES if name in os.environ} | process.VARIABLES
@@ -44,4 +54,4 @@ def write(known: Catalog) -> None:
     try:
         private_file.write(path, text)
     except OSError as error:
-        log.debug("distorch: cannot write %s, so other PCs' jobs use the agent's own code: %s", path, error)
+        log.debug("distorch: cannot write %s, so this PC takes no jobs of other PCs: %s", path, error)
