@@ -97,7 +97,8 @@ class Checks(WithChecker):
         self.stamp.return_value = {"path": (1, 3)}
         self.assertEqual((self.offer(), self.read()), (True, ("unchecked", 2)))
         self.answer(0.01)
-        self.household = Household((dataclasses.replace(self.GPU, identity=self.GPU.identity._replace(driver="590.1")),))
+        identity = self.GPU.identity._replace(driver="590.1")
+        self.household = Household((dataclasses.replace(self.GPU, identity=identity),))
         self.tick()
         self.assertEqual(self.read(), ("unchecked", 3))
 

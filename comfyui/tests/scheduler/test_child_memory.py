@@ -3,20 +3,13 @@
 
 """The memory that children take from ComfyUI's PC."""
 
-import sys
 import types
 import unittest
 from unittest import mock
 
-import comfy.model_management
-import execution
 import torch
 from scripted import NO_RAM, SECOND_GPU, Script
 
-from comfyui.checking.automatic import Checker
-from comfyui.lookahead.core import actions, events
-from comfyui.lookahead.core.retries import failures
-from comfyui.lookahead.driver.effects import Effects
 from comfyui.lookahead.driver.hardware import memory
 from comfyui.lookahead.driver.processes import job_errors
 

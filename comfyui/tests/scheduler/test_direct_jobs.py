@@ -12,10 +12,9 @@ from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.gpus import Household
 from comfyui.lookahead.core.queued import RUN_ON_KEY, Held
 from comfyui.lookahead.core.retries.failures import Failure
-from comfyui.lookahead.core.workers import ownership, pool
+from comfyui.lookahead.core.workers import pool
 from comfyui.lookahead.core.workers.job import Purpose
 from comfyui.lookahead.core.workers.worker import Stage
-from comfyui.lookahead.driver.planning.plans import Entry
 
 NAME = "den/cuda:1"
 SECOND = make_gpu(NAME, uuid="second", direct_obstacle="", is_local=True, device="cuda:1", memory_bytes=8, free_bytes=8)

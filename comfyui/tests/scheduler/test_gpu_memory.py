@@ -7,7 +7,6 @@ from scripted import Script, make_gpu
 
 from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.gpus import Household
-from comfyui.lookahead.core.retries import backoffs, failures
 
 
 class Memory(Script):

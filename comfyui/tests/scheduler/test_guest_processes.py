@@ -10,7 +10,6 @@ from scripted import NO_RAM, Script, make_household
 
 from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.options import Imports
-from comfyui.lookahead.core.queued import RUN_ON_KEY
 from comfyui.lookahead.core.retries.failures import Failure
 from comfyui.lookahead.core.workers.job import Purpose
 from comfyui.lookahead.driver.planning.plans import Entry

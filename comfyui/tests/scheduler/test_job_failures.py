@@ -13,7 +13,6 @@ from comfyui.lookahead.core.retries.failures import Failure
 from comfyui.lookahead.core.workers import pool
 
 
-
 class Starts(Script):
     GPU = SECOND_GPU
 
@@ -52,7 +51,8 @@ class Jobs(Script):
     def test_workflow_that_always_fails_gets_one_job(self):
         self.fail_queues(KERNEL_ERROR, 6)
         self.assertEqual(len(self.list_sent()), 1)
-        self.assertIn(f"attic takes no queued prompts, because {KERNEL_ERROR.text}", self.state.records.recent[-1].reason)
+        reason = self.state.records.recent[-1].reason
+        self.assertEqual(reason, f"attic takes no queued prompts, because {KERNEL_ERROR.text}")
 
     def test_workflow_that_cannot_be_prepared_gets_three_attempts_until_its_gpu_is_updated(self):
         self.refusals = [{"error": "no file", "failure": Failure("prepare", "a file is missing", "OSError")}] * 9

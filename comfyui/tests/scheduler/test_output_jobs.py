@@ -59,7 +59,8 @@ class OutputJobs(Script):
     def test_a_pickle_after_the_sampler_sends_no_guest_that_node(self):
         self.household = Household((make_gpu("attic", allows_all_nodes=True),))
         detailer = node("AllowedDetailer", model=["model", 0], image=["decode", 0], detector="face.pt")
-        self.assertEqual(self.run_queue(**{**DETAILER, "detailer": detailer, "model": node("UNETLoader", **LOADER)}), [])
+        jobs = self.run_queue(**{**DETAILER, "detailer": detailer, "model": node("UNETLoader", **LOADER)})
+        self.assertEqual(jobs, [])
         self.assertIn("loads face.pt, which is no safetensors", self.state.latest.plan.output_plan.guest_obstacle)
 
     def test_an_unlisted_node_gets_only_a_confined_guest(self):

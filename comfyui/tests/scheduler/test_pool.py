@@ -12,7 +12,6 @@ from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.gpus import Household
 from comfyui.lookahead.core.retries import failures, stalls
 from comfyui.lookahead.core.workers import lifetimes, planning, pool
-from comfyui.lookahead.core.workers.job import Purpose
 from comfyui.lookahead.core.workers.pool import Awaited
 from comfyui.lookahead.driver.planning.plans import Entry
 
@@ -36,7 +35,7 @@ class Starts(Script):
         self.assertEqual((len(self.state.pool), self.list_actions(actions.PrepareJob)), (1, []))
 
     def test_all_children_end_when_sampling_ahead_is_turned_off(self):
-        self.household = Household(tuple(make_gpu(name, is_local=True, uuid=name) for name in ("attic", "loft", "shed")))
+        self.household = Household(tuple(make_gpu(name, is_local=True, uuid=name) for name in "abc"))
         self.start(self.prompts(8))
         self.make_ready()
         self.configure(samples_ahead=False)

@@ -21,7 +21,6 @@ from comfyui.lookahead.core.placement import origins
 from comfyui.lookahead.core.placement.origins import Origin, StoredOrigins
 from comfyui.lookahead.core.placement.routes import Cause, Engine
 from comfyui.lookahead.core.queued import Held
-from comfyui.lookahead.core.retries import backoffs
 from comfyui.lookahead.core.retries.failures import Failure
 from comfyui.lookahead.core.timing import forecast, route_times
 from comfyui.lookahead.core.timing.estimates import TOGETHER, Estimate, Estimates
@@ -177,7 +176,8 @@ class SplitModels(Routes):
         self.expect_times(260, 4)
         latent = node("VAEEncode", width=832, height=480, length=81)
         for seed in range(3):
-            self.assertEqual(self.run_image(latent=latent, sampler=sampler(seed=seed, latent_image=["latent", 0])), HERE)
+            video = sampler(seed=seed, latent_image=["latent", 0])
+            self.assertEqual(self.run_image(latent=latent, sampler=video), HERE)
         self.assertTrue(self.state.latest.plan.is_video)
 
     def test_a_gpu_without_a_worker_gets_no_job_of_any_kind(self):
@@ -697,7 +697,8 @@ class PickedImages(Routes):
         self.take_prompt(entry.prompt, entry.id)
         self.assertIs(self.ask(events.TurnReached(), actions.Decision).choice, actions.Choice.COMPUTE)
         placed = self.ask(events.PlacementAsked(), actions.Placed)
-        self.assertEqual((placed.placement.gpu, placed.placement.engine, placed.route.warning), (ATTIC, Engine.AGENT, ""))
+        self.assertEqual((placed.placement.gpu, placed.placement.engine), (ATTIC, Engine.AGENT))
+        self.assertEqual(placed.route.warning, "")
         self.assertEqual([job.purpose for job in self.list_sent()], [Purpose.WARM_UP])
 
     def test_a_second_sampler_returns_here_and_leaves_the_cached_first_one_alone(self):

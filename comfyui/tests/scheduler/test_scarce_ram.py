@@ -5,7 +5,7 @@
 
 from scripted import make_gpu
 
-from comfyui.lookahead.core import actions, events
+from comfyui.lookahead.core import events
 from comfyui.lookahead.core.gpus import Household
 from comfyui.lookahead.core.timing.estimates import Estimate, Estimates
 from comfyui.lookahead.core.timing.forecast import HERE

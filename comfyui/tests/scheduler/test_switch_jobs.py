@@ -5,13 +5,12 @@
 
 import dataclasses
 
-from prompts import node, sampler
+from prompts import node
 from scripted import SECOND_GPU, SWITCH_ON, Script, make_household, node_error
 
 from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.gpus import Household
 from comfyui.lookahead.core.options import Imports
-from comfyui.lookahead.core.queued import Held
 from comfyui.lookahead.core.workers.job import Purpose
 from comfyui.lookahead.view.activities import Copy
 from comfyui.prompts.plan import Plan

@@ -8,7 +8,7 @@ import os
 import tempfile
 from unittest import mock
 
-from prompts import node, plan_of, sampler
+from prompts import plan_of, sampler
 from scripted import STEPS, Script
 
 from comfyui.gain.queues import Queues
@@ -16,7 +16,6 @@ from comfyui.lookahead.core import events
 from comfyui.lookahead.executor.running import RunningPrompt
 from comfyui.lookahead.executor.substituter import Substituter
 from comfyui.lookahead.executor.turn import Turn
-from comfyui.prompts.plan import Mode
 
 
 class WholeTimes(Script):

@@ -22,7 +22,6 @@ from comfyui.lookahead.core.placement.routes import GroupDoubt
 from comfyui.lookahead.core.placement.switch import SAGE_NODE
 from comfyui.lookahead.core.timing.estimates import TOGETHER, Estimate, Estimates
 from comfyui.lookahead.core.timing.forecast import HERE
-from comfyui.lookahead.core.workers.job import Purpose
 from comfyui.lookahead.driver import stored_origins
 from comfyui.lookahead.driver.planning.plans import Entry
 from comfyui.lookahead.executor import substitution
@@ -147,7 +146,8 @@ class Speed(Videos):
         self.assertEqual(self.run_images(2), [TOGETHER] * 2)
         for seconds, setup_seconds in ((599, 0), (2, 12)):
             self.wait(seconds)
-            self.assertEqual(situations.describe(self.state, self.state.latest).options[TOGETHER].timing[2], setup_seconds)
+            timing = situations.describe(self.state, self.state.latest).options[TOGETHER].timing
+            self.assertEqual(timing.setup_seconds, setup_seconds)
 
     def test_only_two_measurements_give_a_ratio(self):
         self.expect_times(24, 4)
