@@ -20,7 +20,7 @@ import comfy.model_management
 import torch
 
 from ..protocol.messages import RANDOM_FUNCTIONS
-from . import gpu_choice
+from ..protocol import gpu_choice
 
 # These draw a number for each weight, only to round it.
 ROUNDING_MODULES = ("comfy.float", "comfy_kitchen")

@@ -115,7 +115,7 @@ def read_guest_setup(channel: Any, rules: Any, incoming: IO[bytes], offer_path: 
     setup = guest_setup.build(offer_path, host, load_confinement().work_folder(host["scratch"]))
     guest_setup.apply_hello(setup, hello, rules.PRECISION_FLAGS)
     if setup["gpu"]:
-        load_module("distorch_gpu_choice", "lookahead", "child", "gpu_choice.py").select(setup["gpu"], os.environ)
+        load_module("distorch_gpu_choice", "lookahead", "protocol", "gpu_choice.py").select(setup["gpu"], os.environ)
     return setup
 
 

@@ -10,8 +10,9 @@ from unittest import mock
 import torch
 from installation.test_single_pc import give_flags
 
-from comfyui.lookahead.child import gpu_choice, launch
-from comfyui.lookahead.child.gpu_choice import CUDA, HIP, LEVEL_ZERO, ONEAPI
+from comfyui.lookahead.child import launch
+from comfyui.lookahead.protocol import gpu_choice
+from comfyui.lookahead.protocol.gpu_choice import CUDA, HIP, LEVEL_ZERO, ONEAPI
 from comfyui.lookahead.child.noise import NoiseSupply, UnknownDraw
 from comfyui.lookahead.child.questions import Questions
 from comfyui.lookahead.driver.processes import noise, process

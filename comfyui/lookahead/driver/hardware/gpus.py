@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from .... import boundary, nodes
 from ....endpoint import state as endpoint_state
-from ...child.gpu_choice import normalise_uuid
+from ...protocol.gpu_choice import normalise_uuid
 from ...core.gpus import GPU, NO_COMFYUI, SWITCHED_OFF, Identity
 from .comfyui_gpus import Traits, can_open, list_matches
 

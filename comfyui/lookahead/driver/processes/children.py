@@ -17,7 +17,7 @@ import comfy.model_management
 import folder_paths
 
 from ....cluster import memory_size
-from ...child import gpu_choice
+from ...protocol import gpu_choice
 from ...core import events
 from ...core.actions import StartChild, StopChild
 from ...core.gpus import GPU

@@ -18,7 +18,7 @@ from typing import Any
 import comfy.model_management
 
 from ....endpoint.guest import Stream
-from ...child import gpu_choice
+from ...protocol import gpu_choice
 from ...core.retries import failures
 from ...protocol import channel, guest, messages
 from ...reasons import Reason

@@ -26,7 +26,7 @@ from ....endpoint import machine
 from ....host import job_object
 from ....host.running_prompt import CHILD_VARIABLE
 from ....setup import visibility
-from ...child import gpu_choice
+from ...protocol import gpu_choice
 from ...protocol import channel, messages
 
 PROGRAM = os.path.normpath(os.path.join(os.path.abspath(__file__), "../../../child/program.py"))

@@ -14,7 +14,7 @@ from collections.abc import Mapping, MutableMapping
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from ..protocol.messages import Device
+    from .messages import Device
 
 CUDA = "CUDA_VISIBLE_DEVICES"
 HIP = "HIP_VISIBLE_DEVICES"  # ROCm prefers it to CUDA. Its numbers count the GPUs that ROCR_VISIBLE_DEVICES leaves.
