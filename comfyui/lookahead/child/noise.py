@@ -19,8 +19,8 @@ from typing import Any, NamedTuple
 import comfy.model_management
 import torch
 
-from ..protocol.messages import RANDOM_FUNCTIONS
 from ..protocol import gpu_choice
+from ..protocol.messages import RANDOM_FUNCTIONS
 
 # These draw a number for each weight, only to round it.
 ROUNDING_MODULES = ("comfy.float", "comfy_kitchen")

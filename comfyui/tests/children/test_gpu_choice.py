@@ -11,11 +11,11 @@ import torch
 from installation.test_single_pc import give_flags
 
 from comfyui.lookahead.child import launch
-from comfyui.lookahead.protocol import gpu_choice
-from comfyui.lookahead.protocol.gpu_choice import CUDA, HIP, LEVEL_ZERO, ONEAPI
 from comfyui.lookahead.child.noise import NoiseSupply, UnknownDraw
 from comfyui.lookahead.child.questions import Questions
 from comfyui.lookahead.driver.processes import noise, process
+from comfyui.lookahead.protocol import gpu_choice
+from comfyui.lookahead.protocol.gpu_choice import CUDA, HIP, LEVEL_ZERO, ONEAPI
 
 CPU = torch.device("cpu")
 REAL_RANDN = torch.randn

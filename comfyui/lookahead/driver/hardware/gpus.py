@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 
 from .... import boundary, nodes
 from ....endpoint import state as endpoint_state
-from ...protocol.gpu_choice import normalise_uuid
 from ...core.gpus import GPU, NO_COMFYUI, SWITCHED_OFF, Identity
+from ...protocol.gpu_choice import normalise_uuid
 from .comfyui_gpus import Traits, can_open, list_matches
 
 TIMEOUT_SECONDS = 3.0

@@ -17,14 +17,13 @@ import comfy.model_management
 import folder_paths
 
 from ....cluster import memory_size
-from ...protocol import gpu_choice
 from ...core import events
 from ...core.actions import StartChild, StopChild
 from ...core.gpus import GPU
 from ...core.retries import failures
 from ...core.workers import pool
 from ...core.workers.job import Purpose
-from ...protocol import messages
+from ...protocol import gpu_choice, messages
 from .. import settings
 from ..checks import Checks
 from ..hardware.memory import Budget

@@ -18,9 +18,8 @@ from typing import Any
 import comfy.model_management
 
 from ....endpoint.guest import Stream
-from ...protocol import gpu_choice
 from ...core.retries import failures
-from ...protocol import channel, guest, messages
+from ...protocol import channel, gpu_choice, guest, messages
 from ...reasons import Reason
 from ..planning import loader_host
 

@@ -26,8 +26,7 @@ from ....endpoint import machine
 from ....host import job_object
 from ....host.running_prompt import CHILD_VARIABLE
 from ....setup import visibility
-from ...protocol import gpu_choice
-from ...protocol import channel, messages
+from ...protocol import channel, gpu_choice, messages
 
 PROGRAM = os.path.normpath(os.path.join(os.path.abspath(__file__), "../../../child/program.py"))
 # A child's environment. Libraries must not contact their makers, and a child cannot find out which nodes are local.
