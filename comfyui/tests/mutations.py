@@ -19,12 +19,12 @@ from typing import NamedTuple
 PACK = pathlib.Path(__file__).resolve().parents[1]
 HANG_SECONDS = "30"  # Many faults make a test wait for something that never happens.
 SERVED = "test_queue.Queue.test_the_other_pc_samples_the_waiting_prompts"
-REPLAYED = "test_queue.Agent.test_a_sampler_that_shows_its_result_is_replayed_while_its_job_is_under_way"
 WRONG_JOBS = "test_queue_faults.WrongJobs"
-LOST_JOBS = "test_queue_faults.LostAgentJobs"
+LOST_JOBS = "test_queue_faults.LostChildJobs"
+SPLIT_MODELS = "test_split_models.SplitModels"
+NODE_STATE = "test_node_state.DirectChild"
 FAILURES = "test_job_failures.Jobs"
 DIRECT_QUEUE = "test_direct_queue.DirectQueue"
-ADOPTION = "test_call_answers.Comparison"
 LATER_NOISE = "test_direct_calls.Noise.test_a_generator_continues_from_the_state_of_comfyuis_gpu"
 DECODING_KEY = "test_call_keys.Keys.test_each_positional_and_named_argument_of_a_decoding_changes_its_key"
 ACCESS = "test_http_routes.AccessLevels.test_each_route_admits_only_its_callers"
@@ -46,18 +46,18 @@ FAULTS = {
     "misspelt-setting": Fault("driver/settings.py", '"distorch.useOtherPCs"', '"distorch.useOtherPcs"', SERVED),
     "crashing-child": Fault("child/worker.py", "self._job = job", "self._job = {}", SERVED),
     "unprepared-turn": Fault("executor/followed_prompt.py", "turn.prepare(must_stay)", "self.prompt", SERVED),
-    "no-replay": Fault("executor/replay.py", "forward_cache.handler = self", "forward_cache.handler = None", REPLAYED),
+    "no-adoption": Fault("executor/turn.py", "await self._adoption.run(node, call, ", "await call(", SERVED),
     "replaced-model": Fault(
-        "executor/turn.py",
-        "if revisions == data.revisions else",
-        "if True else",
-        f"{WRONG_JOBS}.test_the_answers_of_a_replaced_model_are_not_used",
+        "outputs/tracer.py",
+        '[data, self._stamp_files({"inputs": data})]',
+        "[data]",
+        f"{WRONG_JOBS}.test_the_outputs_of_a_replaced_model_are_not_used",
     ),
     "no-restart": Fault(
         "executor/turn.py",
         "if can_return and not self._running",
         "if False and not self._running",
-        f"{LOST_JOBS}.test_a_pc_is_lost_during_a_replay",
+        f"{SPLIT_MODELS}.test_a_prompt_restarts_in_comfyui_after_its_pc_is_lost",
     ),
     "ignored-node-inputs": Fault(
         "executor/output_adoption.py",
@@ -85,10 +85,10 @@ FAULTS = {
     ),
     "no-model-calls": Fault("calls/interception.py", "        _intercept_methods()\n", "", SERVED),
     "skipped-replacement": Fault(
-        "child/output_recorder.py",
-        'not self._has_own_files and self._job["code"] not in self._known_code',
-        "False",
-        "test_queue.Queue.test_comfyuis_replaced_function_runs_around_the_guests_sampling",
+        "executor/output_adoption.py",
+        "self._compare_code(of_child)",
+        "pass",
+        "test_queue.Queue.test_a_function_that_only_comfyui_has_replaced_is_never_skipped",
     ),
     "ignored-patches": Fault(
         "calls/description.py",
@@ -117,15 +117,15 @@ FAULTS = {
     ),
     "counted-outage": Fault(
         "core/workers/jobs.py",
-        "if is_outage or has_lost_replica:",
-        "if has_lost_replica:",
+        "if job.failure.stage in failures.OUTAGE_STAGES:",
+        "if False:",
         f"{FAILURES}.test_outage_is_always_retried",
     ),
     "endless-retries": Fault(
         "core/placement/outlook.py",
         "for gpu in warm if state.may_take(plan, gpu)}",
         "for gpu in warm}",
-        f"{FAILURES}.test_workflow_that_begins_to_fail_on_a_warm_gpu_gets_three_more_jobs",
+        f"{FAILURES}.test_workflow_that_begins_to_fail_on_a_warm_gpu_gets_one_more_job",
     ),
     "cached-fallback": Fault(
         "executor/substituter.py",
@@ -145,11 +145,11 @@ FAULTS = {
         "pass",
         f"{LOST_JOBS}.test_a_deleted_prompt_is_sampled_again_if_it_returns",
     ),
-    "mixed-classes": Fault(
-        "executor/replay.py",
-        "request.of.node = job.gpu",
-        "pass",
-        "test_forward_cache.Replays.test_miss_after_hits_stays_in_their_class",
+    "job-without-worker": Fault(
+        "core/placement/filters.py",
+        "if not state.settings.allows_direct_jobs:",
+        "if False:",
+        f"{SPLIT_MODELS}.test_run_on_repeats_a_cached_image_on_that_pc",
     ),
     "false-ready": Fault(
         "core/workers/child_events.py",
@@ -181,11 +181,11 @@ FAULTS = {
         "pass",
         "test_job_data.Demands.test_sampler_does_not_depend_on_an_earlier_tick",
     ),
-    "missing-reply": Fault(
-        "driver/processes/relay.py",
-        "except Exception as e:",
-        "except OSError as e:",
-        "test_forward_cache.Relays.test_unexpected_error_gets_a_reply",
+    "endless-wait": Fault(
+        "executor/turn.py",
+        "self._is_cancelled = True",
+        "pass",
+        f"{DIRECT_QUEUE}.test_cancel_ends_the_wait_for_a_chosen_gpu",
     ),
     "other-gpus-image": Fault(
         "executor/hooks.py",
@@ -197,23 +197,23 @@ FAULTS = {
     "ignored-arguments": Fault(
         "calls/keys.py", "for value in call.args if", "for value in call.args[:2] if", DECODING_KEY
     ),
-    "other-code": Fault(
-        "executor/call_answers.py",
-        'key.surroundings, result["surroundings"]',
-        "key.surroundings, key.surroundings",
-        f"{ADOPTION}.test_result_of_other_code_is_refused",
+    "other-changes": Fault(
+        "executor/output_adoption.py",
+        'own["changes"], of_child["changes"]',
+        'own["changes"], own["changes"]',
+        f"{DIRECT_QUEUE}.test_changed_modules_are_compared_behind_a_proxy",
     ),
     "other-state": Fault(
-        "executor/call_answers.py",
-        "if results.leaves_other_state(call, result):",
-        "if False:",
-        f"{ADOPTION}.test_result_that_leaves_another_state_is_refused",
+        "executor/output_adoption.py",
+        "own.find_difference(used, instance, is_guest)",
+        '""',
+        f"{NODE_STATE}.test_a_changed_setting_gives_comfyuis_image",
     ),
     "other-data": Fault(
-        "executor/call_answers.py",
-        "results.find_other_data(call, result):",
-        '"":',
-        f"{ADOPTION}.test_result_of_other_noise_is_refused",
+        "executor/output_adoption.py",
+        '{} if self._plan.missing_files else result["generators_before"]',
+        "{}",
+        f"{NODE_STATE}.test_a_node_continues_comfyuis_generators",
     ),
     "own-generator": Fault("child/noise.py", "generator.set_state(drawn.state)", "pass", LATER_NOISE),
     "equal-generator": Fault("child/noise.py", " and torch.equal(generator.get_state(), drawn.state)", "", LATER_NOISE),

@@ -18,7 +18,6 @@ STATEFUL_PACK = TESTS / "queues" / "packs" / "remembering.py"
 def start_shared_rig(has_two_gpus):
     rig = Rig([STATEFUL_PACK] if has_two_gpus else [], has_two_gpus=has_two_gpus)
     atexit.register(rig.close)
-    rig.comfyui.wait_until("a child starts before the first request", rig.comfyui.list_child_folders)
     return rig
 
 
