@@ -68,7 +68,7 @@ class Reason(enum.Enum):
     MISPREDICTED = "earlier jobs of this workflow differed from their prompts"
     PREPARES_NEXT = "the other GPUs prepare the next image instead"
     ONLY_AGENT = (
-        "only distorch's agent could compute it on {place} ({cause}), and would round differently. "
+        "{place} cannot run it with ComfyUI's own code ({cause}), and would round differently. "
         "To accept that, choose that GPU in the menu Route"
     )
     UNTRIED_NODE = "{node} must first run once in a job on another GPU, to show that it has no side effects"

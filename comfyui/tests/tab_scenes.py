@@ -33,7 +33,7 @@ from comfyui.gain import queues
 from comfyui.host import bundle, user_settings
 from comfyui.lookahead import installation
 from comfyui.lookahead import state as lookahead_state
-from comfyui.lookahead.core import events
+from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.gpus import SWITCHED_OFF, Household, find_node
 from comfyui.lookahead.core.options import Imports, Settings
 from comfyui.lookahead.core.retries import backoffs, failures
@@ -182,6 +182,7 @@ def no_other_gpu(scene):
 
 @state
 def just_paired(scene):
+    scene.PASSES_READINESS = False
     scene.set_gpus("attic")
     scene.machines["loft"] = {"name": "loft", "state": "measuring", "memories": []}
     scene.last_queue = None
@@ -256,8 +257,11 @@ def next_is_ready(scene):
 def on_chosen_gpu(scene):
     scene.settle()
     scene.configure(route="attic")
-    scene.begin(scene.prompt(1), "1")
-    scene.step_all((1, 2))
+    scene.take_prompt(scene.prompt(1), "1")
+    scene.report(events.TurnReached())
+    scene.step_all((1,), is_here=False)
+    scene.post(events.TurnPlaced(scene.ask(events.TurnReached(), actions.Decision).job, is_delegated=True))
+    scene.step_all((2,), is_here=False)
 
 
 @state

@@ -100,13 +100,11 @@ def _build_own_row(content: Content) -> Row:
     activity = activities.get(HERE)
     local = [machine for machine in content["machines"] if machine["local"]]
     helpers = [name for name, each in activities.items() if name != HERE and each["kind"] == Kind.CURRENT]
-    # With distorch's loaders, the name of this PC stands for ComfyUI's own GPU.
-    is_delegated = bool(helpers) and all(machine["name"] not in helpers for machine in local)
     if activity is None:
         status = Status(
             "idle", Tone.READY, "Idle until you press Run" if "activities" in lookahead else "Used by ComfyUI"
         )
-    elif activity["kind"] == Kind.WAITING or is_delegated:
+    elif activity["kind"] == Kind.WAITING:
         helper = shorten_name(helpers[0]) if len(helpers) == 1 else "the other GPUs"
         status = Status("waiting", Tone.IDLE, f"Waiting for the result of {helper}")
     else:

@@ -151,13 +151,13 @@ class Eviction(unittest.IsolatedAsyncioTestCase):
         running = RunningPrompt(Queued("", 0, prompt, plan_of(prompt), {}), mock.Mock())
         own = hooks.Hooks(mock.Mock(), mock.Mock(), mock.Mock(), mock.Mock())
         own._end = mock.Mock()
-        own._end_run(followed, running, "")
+        own._end_run(followed, running)
         call.is_restarting = False
         keys.update({name: f"other {name}" for name in rekeyed})
         cache.cache = {key: name for name, key in keys.items()}
         for name in ("sampler", "service"):
             await running.first_run.reuse(name, "", mock.AsyncMock(), None, {})
-        own._end_run(followed, running, "")
+        own._end_run(followed, running)
         return set(cache.cache.values()) & {"sampler", "decode", "service"}
 
     async def test_only_results_under_another_key_leave_the_cache(self):

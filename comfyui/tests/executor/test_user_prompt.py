@@ -8,9 +8,9 @@ import unittest
 from unittest import mock
 
 import execution
-from rig import OTHER_PC, WITH_AGENT
+from rig import OTHER_PC, WITHOUT_WORKERS
 from rig.scene import Scene
-from rig.workflows import MODEL, find_seed, make_prompt, node
+from rig.workflows import MODEL, make_prompt, node
 
 from comfyui.lookahead.executor import adapter, user_prompt
 from comfyui.prompts.graph import Rewritten
@@ -39,8 +39,8 @@ class Errors(unittest.TestCase):
             self.assertEqual(["renamed" in reason for reason in reasons], [True])
 
 
-class UserPrompt(Scene):
-    SETTINGS = WITH_AGENT  # Only the agent's prompts have replaced loaders, which the packs must not see.
+class Jobs(Scene):
+    HAS_TWO_GPUS = True
 
     def test_hooks_and_hidden_inputs_have_the_users_prompt_in_both_processes(self):
         prompts = [make_prompt(text=node("DescribePrompt", tag=tag)) for tag in range(2)]
@@ -48,6 +48,10 @@ class UserPrompt(Scene):
         self.assert_served(served)
         (encoding,) = served.select("encoding")
         self.assertEqual(json.loads(encoding["text"]), [prompts[1]] * 3)
+
+
+class SplitModels(Scene):
+    SETTINGS = WITHOUT_WORKERS  # Only a split model has replaced loaders, which the packs must not see.
 
     def test_a_hook_sees_the_users_loader(self):
         self.comfyui.request("/free", {"free_memory": True})
@@ -72,23 +76,6 @@ class UserPrompt(Scene):
         result = self.comfyui.run(make_prompt(loader=loader, save=save), **RUN_ON)
         self.assert_counts(result, 0, 4)
         self.assertEqual(result.files[0]["filename"], f"{MODEL}_00001_.json")
-
-    def test_a_text_that_is_encoded_early_belongs_to_its_own_prompt(self):
-        texts = ["a fox", "an owl", "a hare"]
-        encoder = node("LocalEncoderLoader")
-        prompts = [make_prompt(clip=encoder, text=node("CLIPTextEncode", clip=["clip", 0], text=t)) for t in texts]
-        _, gate = self.rig.hold(make_prompt())
-        next_gate = self.comfyui.close_gate("parent", find_seed(prompts[0]))
-        ids = [self.comfyui.submit(prompt) for prompt in prompts]
-        self.comfyui.open_gate(gate)
-        self.comfyui.wait_at_gate(next_gate)
-        self.rig.settle()
-        self.comfyui.open_gate(next_gate)
-        results = [self.comfyui.wait_for_result(prompt_id) for prompt_id in ids]
-        self.assertGreater(len(results[0].select("encoding")), 1)
-        for result, text in zip(results, texts):
-            hooked = [event["texts"] for event in result.select("hooked") if event["name"] == "CLIPTextEncode"]
-            self.assertEqual(hooked, [{"text": text}])
 
     def test_a_prompt_that_a_hook_edits_stays_in_comfyui(self):
         prompt = make_prompt()

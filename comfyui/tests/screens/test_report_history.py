@@ -9,12 +9,13 @@ import types
 from unittest import mock
 
 from prompts import node
-from scripted import AS_BEFORE_WITH_AGENTS, Script, node_error
+from scripted import SECOND_GPU, Script, node_error
 
 from comfyui.checking import report, report_history
 from comfyui.checking.automatic import Checker
 from comfyui.checking.report_redaction import redact
 from comfyui.lookahead.core import actions, events
+from comfyui.lookahead.core.gpus import Household
 from comfyui.lookahead.core.retries import failures
 from comfyui.lookahead.driver.effects import Effects
 from comfyui.lookahead.driver.hardware.memory import Budget
@@ -29,10 +30,10 @@ FRAMES = ("main.py:5 in start_comfyui", "comfy/samplers.py:6 in sample", "torch/
 
 
 class History(Script):
-    SETTINGS = AS_BEFORE_WITH_AGENTS
-
     def setUp(self):
         super().setUp()
+        self.household = Household((SECOND_GPU,))
+        self.configure(shares_images=False)
         self.tick()
 
     def prompt(self, seed):

@@ -6,6 +6,7 @@
 real/workflow_check.py runs whole checks.
 """
 
+import json
 import pathlib
 import re
 import sys
@@ -21,6 +22,7 @@ from comfyui.checking import workflow_rendering
 from comfyui.checking.workflow_measures import Times
 from comfyui.checking.workflow_plan import choose_repetition
 from comfyui.errors import ClusterError
+from comfyui.forwards import outcome
 from comfyui.prompts.plan import NodeClass
 
 USUAL = {"model", "vae", "sampler", "decode"}
@@ -131,11 +133,13 @@ class Renderings(unittest.TestCase):
         self.enterContext(
             mock.patch.object(sys.modules["nodes"], "NODE_CLASS_MAPPINGS", make_node_classes(found.prompt))
         )
-        rendering = workflow_rendering.Rendering(found, types.SimpleNamespace(gpu="attic", pcs=pcs))
+        rendering = workflow_rendering.Rendering(found, "attic")
 
         def make_call(name):
             async def call(*_, **__):
                 elapsed.append(10 * (name not in rendering.outputs) + (name == "decode"))
+                shares = [{"node_name": pc, "share": 1.0} for pc in pcs.get(name, ())]
+                outcome.Outcome().record({"shares": json.dumps(shares)})
                 for step in range(4 * (name == "sampler")):
                     elapsed.append(2)
                     rendering.record_step(step + 1, 4)
