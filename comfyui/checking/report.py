@@ -58,7 +58,7 @@ class Reporter(logging.Handler):
         Failed jobs are logged as information.
         """
         topic = getattr(record, "distorch_topic", Topic.OTHER)
-        if record.levelno < logging.WARNING and topic is not Topic.SETBACK:
+        if record.levelno < logging.WARNING and topic is Topic.OTHER:
             return
         try:
             error = f" ({record.exc_info[0].__name__})" if record.exc_info and record.exc_info[0] else ""

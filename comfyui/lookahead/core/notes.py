@@ -20,12 +20,12 @@ class Notes:
         self._outbox = outbox
         self._logged: set[str] = set()  # The notes of this queue.
 
-    def report(self, note: str) -> None:
+    def report(self, note: str, topic: Topic = Topic.SETBACK) -> None:
         """Shows a line in the tab, and logs it once until the queue is empty."""
         self.latest = capitalise(note)
         if note not in self._logged:
             self._logged.add(note)
-            self._outbox.log(note, Topic.SETBACK)
+            self._outbox.log(note, topic)
 
     def begin_prompt(self) -> None:
         if not self._logged:  # The note is about an earlier queue.

@@ -104,12 +104,13 @@ def count_direct_failure(state: State, plan: Plan | None, gpu: str, reason: str,
     """Counts a failure of a GPU's worker with one plan, or with all plans if that is None."""
     if state.explain_direct_backoff(plan, gpu):
         return
+    topic = Topic.SETBACK if plan else Topic.CHILD
     if state.backoffs.count(backoffs.identify_direct(plan, gpu), failures.Failure(stage, reason, "")):
         subject = "this workflow" if plan else "all jobs"
-        state.outbox.log(f"ComfyUI's own code no longer computes {subject} on {gpu}, because {reason}", Topic.SETBACK)
+        state.outbox.log(f"ComfyUI's own code no longer computes {subject} on {gpu}, because {reason}", topic)
         state.notes.latest = capitalise(Reason.NO_WORKER(gpu=gpu, cause=reason))
     else:
-        state.notes.report(Reason.CHILD_RESTARTS(gpu=gpu, cause=reason))
+        state.notes.report(Reason.CHILD_RESTARTS(gpu=gpu, cause=reason), topic)
 
 
 def fail_direct(state: State, job: Job, reason: str, stage: str = "") -> None:
