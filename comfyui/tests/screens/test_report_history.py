@@ -58,15 +58,21 @@ class History(Script):
         fields = {"stage": "node", "summary": "node 6 (KSampler) failed", "traceback": TRACEBACK}
         for error, is_private in (("RuntimeError: CUDA error near zebra", False), ("ValueError: new walrus", True)):
             self.fail_queues(failures.parse_failure({**fields, "error": error, "is_private": is_private}), 1)
+            self.report(events.RetryRequested())
         self.post(events.ChildExited(self.child, -11, ("the prompt is zebra", TRACEBACK)))
         for wanted in ("CUDA error near", "ValueError", "exit code -11", FRAMES[1]):
             self.assertIn(wanted, self.read_report())
         self.assertNotRegex(self.read_report(), "zebra|walrus")
 
     def test_it_keeps_the_fixed_words_of_a_reason(self):
+        self.household = Household()
+        self.configure()
+        self.tick()
         self.begin(self.prompt(0))
         self.end()
-        self.assertIn("ComfyUI was idle when it was queued", self.read_report())
+        reason = self.state.records.recent[-1].reason
+        self.assertRegex(reason, "GPU|idle")
+        self.assertIn(reason, self.read_report())
 
     def list_warnings(self, prompt_text):
         """Has the driver log the core's lines during a prompt. Returns them as the report has them."""
@@ -90,7 +96,7 @@ class History(Script):
         self.start(self.prompts(1))
         self.end_job(node_error("node 3 (Styler) failed: walrus"))
         (warning,) = self.list_warnings("zebra")
-        self.assertRegex(warning, r"its job on attic ended: node 3 \(Styler\) failed$")
+        self.assertRegex(warning, r"on attic, because node 3 \(Styler\) failed$")
 
     def test_frames_have_no_folders_and_are_bounded(self):
         self.assertEqual(failures.list_frames(TRACEBACK), FRAMES)

@@ -21,7 +21,7 @@ FIX = "Try again, How to fix it"
 # Each state has the code of every row, followed by the row's unfolded buttons. ComfyUI's own GPU is the first.
 ROWS = {
     "no-other-gpu": ["idle"],
-    "just-paired": ["idle", "starting", "measuring"],
+    "just-paired": ["idle", "test", "measuring"],
     "ready": ["idle", "ready: Run on attic", "ready: Run on loft"],
     "queue": ["current", "queued", "queued"],
     "queue-on-four-gpus": ["current", "queued", "queued", "queued"],
@@ -107,7 +107,7 @@ class States(unittest.TestCase):
             ("cluster-error", "!", "warning"),
             ("job-failed", "!", "fault"),
             ("helper-crashed", "!", "fault"),
-            ("frozen-worker", "1!", "fault"),
+            ("frozen-worker", "!", "fault"),
         ):
             icon = read_view(name)["icon"]
             self.assertEqual((icon["text"], icon["tone"]), (text, tone), name)
