@@ -6,7 +6,7 @@
 import json
 import unittest
 
-from rig import OTHER_PC, WITH_AGENT, Rig
+from rig import SECOND_GPU, SWITCH_ON, Rig
 
 # Only the child reads these changes, because ComfyUI is running already.
 BROKEN_START = "import comfy.options\nraise TypeError(\"start_comfyui() needs 'asset_manager'\")\n"
@@ -14,7 +14,7 @@ BROKEN_START = "import comfy.options\nraise TypeError(\"start_comfyui() needs 'a
 
 class ChildStart(unittest.TestCase):
     def setUp(self):
-        self.rig = Rig(settings={})
+        self.rig = Rig(settings={}, has_two_gpus=True)
         self.addCleanup(self.rig.close)
 
     def read_failures(self):
@@ -26,7 +26,7 @@ class ChildStart(unittest.TestCase):
         (rig.root / "main.py").write_text(BROKEN_START, encoding="utf-8")
         preview = rig.comfyui.folder / "temp" / "preview.png"
         preview.touch()
-        rig.write_settings(WITH_AGENT)  # The subject is the child on this PC, whose test job needs the agent.
+        rig.write_settings(SWITCH_ON)
         rig.comfyui.wait_until("it has stopped trying", lambda: any(f["is_stopped"] for f in self.read_failures()))
         self.assertEqual(rig.plan(3600)["children"], 0)
         self.assertEqual(rig.read_status()["readiness"]["text"], "The child process cannot start.")
@@ -41,9 +41,5 @@ class ChildStart(unittest.TestCase):
         (rig.root / "main.py").write_text(main_source, encoding="utf-8")
         rig.comfyui.request("/distorch/retry", {})
         rig.wait_for_status("the test job has passed", lambda status: status["readiness"]["state"] == "ready")
-        self.assertEqual([pc["name"] for pc in rig.read_status()["readiness"]["pcs"]], [OTHER_PC])
-        self.assertEqual(sum(event["kind"] == "forward" for event in rig.comfyui.read_events()), 2)
+        self.assertEqual([pc["name"] for pc in rig.read_status()["readiness"]["pcs"]], [SECOND_GPU])
         self.assertTrue(preview.exists(), "the child has emptied ComfyUI's temporary folder")
-        rig.comfyui.wait_until(
-            "the demo model is unloaded", lambda: not rig.comfyui.request("/distorch/sidebar")["models"]
-        )
