@@ -175,11 +175,11 @@ FAULTS = {
         "pass",
         "test_child_process.Pipes.test_crash_does_not_get_the_output_of_an_earlier_job",
     ),
-    "stale-queue": Fault(
+    "no-early-input": Fault(
         "executor/turn.py",
-        "self._dispatcher.read_queue()",
+        "self._compute_inputs(item, missing, node_id)",
         "pass",
-        "test_job_data.Demands.test_sampler_does_not_depend_on_an_earlier_tick",
+        f"{DIRECT_QUEUE}.test_a_packs_own_sampler_gets_an_upload",
     ),
     "endless-wait": Fault(
         "executor/turn.py",
