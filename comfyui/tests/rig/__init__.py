@@ -188,6 +188,10 @@ class Rig:
         """Advances the virtual clock, and returns the fields of packs/probe.py. status has the tab's content."""
         return self.comfyui.request("/probe/state", {"seconds": seconds})
 
+    def read_counts(self):
+        """Is a cheap read_state without the status, for polling."""
+        return self.comfyui.request("/probe/counts")
+
     def read_status(self):
         return self.read_state()["status"]
 
@@ -200,15 +204,15 @@ class Rig:
     def plan(self, seconds=0.0):
         """Advances the virtual clock, and returns the state after the dispatcher has planned from start to end."""
         begun = self.read_state(seconds)["plans_begun"]
-        self.comfyui.wait_until("the dispatcher has planned", lambda: self.read_state()["plans_ended"] > begun)
+        self.comfyui.wait_until("the dispatcher has planned", lambda: self.read_counts()["plans_ended"] > begun)
         return self.read_state()
 
     def settle(self):
         """Waits until all children are idle, and the dispatcher has no work for them. Returns the state."""
-        begun = self.read_state()["plans_begun"]
+        begun = self.read_counts()["plans_begun"]
 
         def is_idle():
-            state = self.read_state()
+            state = self.read_counts()
             return state["plans_ended"] >= max(begun, state["last_busy_plan"]) + 2  # One plan may enable the next.
 
         self.comfyui.wait_until("the children are idle", is_idle)

@@ -8,6 +8,7 @@ import functools
 import json
 import os
 import sys
+import time
 import urllib.error
 import urllib.request
 
@@ -17,6 +18,7 @@ from real.processes import Process, free_port
 
 PYTHON = os.environ.get("DISTORCH_TEST_COMFYUI_PYTHON", sys.executable)  # of ComfyUI and its children
 HANG_SECONDS = float(os.environ.get("DISTORCH_TEST_HANG_SECONDS", 120))  # only a hanging test reaches it
+MAX_BACKOFF_SECONDS = 0.3  # between two polls
 OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))  # Building one loads all CA certificates.
 
 
@@ -104,9 +106,18 @@ class ComfyUI:
         self.wait_until("it listens", is_listening)
 
     def wait_until(self, description, condition):
-        """Returns the first true value of a condition."""
+        """Returns the first true value of a condition.
+
+        A long wait, such as for a child's start, polls less often, because each request costs ComfyUI's CPU time.
+        """
+        start = time.monotonic()
+
+        def poll():
+            time.sleep(min((time.monotonic() - start) / 5, MAX_BACKOFF_SECONDS))
+            return condition()
+
         try:
-            return self.process.wait_for(HANG_SECONDS, condition)
+            return self.process.wait_for(HANG_SECONDS, poll)
         except TimeoutError:
             raise TimeoutError(f"ComfyUI has not reached this state: {description}\n{self.process.tail()}") from None
 

@@ -224,6 +224,13 @@ def install(routes):
         script.advance_clock((await request.json())["seconds"])
         return web.json_response({**dispatcher.query(count), "status": installation.describe()})
 
+    @routes.get("/probe/counts")
+    async def count_and_plan(request):
+        """Omits the tab's content, which is costly."""
+        counts = dispatcher.query(count)
+        dispatcher.start()
+        return web.json_response(counts)
+
     @routes.post("/probe/survey")
     async def make_survey_due(request):
         for name in ("_nodes_due", "_replicas_due", "_demand_due"):
