@@ -18,7 +18,7 @@ from unittest import mock
 
 import torch
 from PIL import Image
-from rig import NEW_SETUP, OTHER_PC, SWITCH_ON, Rig
+from rig import NEW_SETUP, OTHER_PC, Rig
 from rig.scene import SharedRig, measure_error
 from rig.workflows import LORA, STEPS, make_prompt, make_sampler, node, write_file, write_lora
 
@@ -90,16 +90,6 @@ class GuestScene(SharedRig):
 
 class GuestQueue(GuestScene):
     IS_SHARED = True
-
-    def test_this_pcs_guests_follow_the_allowed_packs(self):
-        def read_trusted(**settings):
-            self.rig.write_settings({**SWITCH_ON, **settings})
-            self.rig.plan()
-            offer = self.rig.settings_file.parents[1] / "distorch-guest.json"
-            return json.loads(offer.read_text(encoding="utf-8"))["setup"]["trusted"]
-
-        self.assertIn("collector", read_trusted(**{"distorch.allowedPacks": "collector"}))
-        self.assertNotIn("collector", read_trusted())
 
     def test_a_guest_runs_an_unlisted_class_of_comfyui(self):
         sampler = make_sampler(model=["patch", 0])

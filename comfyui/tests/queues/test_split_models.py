@@ -4,6 +4,7 @@
 """A PC without a worker takes no job. Its agent computes only split models, which ComfyUI's own process calls."""
 
 import contextlib
+import json
 import unittest
 
 from rig import OTHER_PC, WITHOUT_WORKERS, Rig
@@ -39,6 +40,16 @@ class SplitModels(Scene):
         for result in self.rig.run_queue([make_prompt(), make_prompt()]):
             self.assert_local(result)
         self.assertEqual(self.rig.settle()["children"], 0)
+
+    def test_this_pcs_offer_of_guests_follows_the_allowed_packs(self):
+        def read_trusted(**settings):
+            self.rig.write_settings({**self.SETTINGS, **settings})
+            self.rig.plan()
+            offer = self.rig.settings_file.parents[1] / "distorch-guest.json"
+            return json.loads(offer.read_text(encoding="utf-8"))["setup"]["trusted"]
+
+        self.assertIn("collector", read_trusted(**{"distorch.allowedPacks": "collector"}))
+        self.assertNotIn("collector", read_trusted())
 
     def test_run_on_repeats_a_cached_image_on_that_pc(self):
         prompt = make_prompt()
