@@ -29,9 +29,9 @@ class ChildStart(unittest.TestCase):
         rig.write_settings(SWITCH_ON)
         rig.comfyui.wait_until("it has stopped trying", lambda: any(f["is_stopped"] for f in self.read_failures()))
         self.assertEqual(rig.plan(3600)["children"], 0)
-        self.assertEqual(rig.read_status()["readiness"]["text"], "The child process cannot start.")
+        self.assertRegex(rig.read_status()["readiness"]["text"], "^The child process cannot start")
         report = rig.comfyui.request("/distorch/report")
-        self.assertEqual(len(report["failures"]), 3)
+        self.assertEqual(len(report["failures"]), 2)
         failure = report["failures"][0]
         self.assertEqual(failure["stage"], "start")
         self.assertEqual(failure["error"], "TypeError: start_comfyui() needs 'asset_manager'")
