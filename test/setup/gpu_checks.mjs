@@ -8,7 +8,7 @@ import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { runScript } from "./gpu_household.mjs";
 
-const setback = /^.*distorch: .*(sampled again|itself, because|on ComfyUI's own model|ComfyUI's time|failed).*$/m;
+const setback = /^.*distorch: .*(sampled again|itself, because|on ComfyUI's own model|failed).*$/m;
 const progressBar = "100%|"; // A sampler prints this to the log.
 const maxRoundingShare = 0.1; // This is relative to the difference that another seed makes.
 

@@ -1,12 +1,12 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// What `make test-household` requires of direct jobs, and the scene `guest`, in which attic runs them for den.
+// What `make test-household` requires of direct jobs, and the scenes about attic's consent and its guest.
 
 import assert from "node:assert/strict";
 import { readdirSync } from "node:fs";
 import { join } from "node:path";
-import { countServed } from "./gpu_checks.mjs";
+import { countServed, measureRounding } from "./gpu_checks.mjs";
 import { runScript } from "./gpu_household.mjs";
 import { poll, scripts } from "./gpu_pc.mjs";
 import { chooseRoute, runImage } from "./gpu_routes.mjs";
@@ -83,16 +83,42 @@ async function cancelSampling(household, extra) {
   assert.equal(den.call(`/history/${id}`)[id].status.messages.at(-1)[0], "execution_interrupted");
 }
 
+/** Requires a helper without a worker to get no queued prompt, and its agent to compute for Run on. */
+export async function checkSplitModel(household) {
+  const { den, helper } = household;
+  const { results } = await household.runQueue(household.makePrompts("klein", 3, steps));
+  assert.equal(countServed(results), 0, `${helper} has taken a queued prompt without a worker`);
+  const [own, otherSeed] = results;
+  const { prompt_id: id } = den.call("/prompt", { prompt: own.prompt, extra_data: { distorch_run_on: helper } });
+  const [chosen] = await den.awaitFiles([id]);
+  const samplers = Object.values(den.call(`/history/${id}`)[id].distorch.samplers);
+  assert.deepEqual(samplers, [{ route: "elsewhere", gpus: [helper], engine: "agent" }]);
+  return `Run on differs by ${measureRounding(own.file, chosen, otherSeed.file).toFixed(2)} levels`;
+}
+
+/** attic's owner withdraws the consent to jobs, and gives it again. */
+export async function declined(household) {
+  const { den, attic } = household;
+  const readAdvice = () => den.call("/distorch/sidebar").lookahead.gpus[0]?.engine_text ?? "";
+  const asksForConsent = () => readAdvice().includes('"Allow ComfyUI jobs"');
+  await household.warmUp("klein");
+  await attic.click("Allow ComfyUI jobs"); // It is a checkbox now.
+  try {
+    await poll("the tab to name the fix", () => asksForConsent() && !attic.findChild());
+    return `attic took no queued prompt; ${await checkSplitModel(household)}`;
+  } finally {
+    await attic.click("Allow ComfyUI jobs");
+    await poll("attic to take jobs again", () => !asksForConsent());
+  }
+}
+
 /** It comes last, because attic's own prompt pauses attic for two minutes. */
 export async function guest(household) {
   const { den, attic } = household;
   const readEngine = () => den.call("/distorch/sidebar").lookahead.gpus[0] ?? {};
   const listOwnersFiles = () => readdirSync(join(attic.comfyUI, "output"), { recursive: true });
-  assert.match(readEngine().engine_text, /press "Allow ComfyUI jobs"/);
   const ownersFiles = listOwnersFiles();
   const history = attic.call("/history");
-  await attic.click("Allow ComfyUI jobs");
-  await poll("attic to take direct jobs", () => readEngine().engine === "comfyui" && readEngine().is_used);
   await household.warmUp("klein");
   await cancelSampling(household, {});
   await cancelSampling(household, { distorch_run_on: "attic" });

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Two paired PCs with simulated GPUs. den has all models and the queue. attic has only SDXL, and shares its GPU.
+// Two paired PCs with simulated GPUs. den has all models and the queue. attic has only SDXL, and runs a guest.
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
@@ -85,7 +85,7 @@ export class Household {
     cpSync(join(this.folder, "models", folder), join(pc.comfyUI, "models", folder), { recursive: true });
   }
 
-  /** Starts the ComfyUIs of den and attic, and pairs them. */
+  /** Starts the ComfyUIs of den and attic, and pairs them. attic allows den's jobs. */
   async pair() {
     for (const name of ["den", "attic"]) {
       this[name] = await this.createPC(name);
@@ -102,6 +102,7 @@ export class Household {
     await den.click("Add a PC");
     await attic.click("Share this GPU");
     for (const pc of this.pcs) await pc.click("The digits match");
+    await attic.click("Allow ComfyUI jobs");
     await this.awaitReady();
     this.keepSingleImagesHere();
   }
@@ -165,19 +166,17 @@ export class Household {
 
   /**
    * Gives both GPUs the speed for a template, and has the helper copy and load its models. It undoes earlier failures.
-   * childsGPU is the one that the helper's child opens.
+   * findWorker returns the process of the helper's child or guest, if it has opened its GPU.
    */
-  async warmUp(template, childsGPU = this.den.comfyUIsGPU) {
+  async warmUp(template, findWorker = () => this.attic.findChild()) {
     const { den } = this;
-    const findChild = () => den.findGPUProcess("child", childsGPU);
     await this.setSpeed(template);
     den.call("/distorch/retry", {});
-    // Only a queue starts a child for a workflow that the helper has run before.
-    await this.runQueue(this.makePrompts(template, findChild() ? 1 : 3, 4));
-    await poll(`a child, and the workflow's models on ${this.helper}`, () => {
+    // Only a queue starts a worker for a workflow that the helper has run before.
+    await this.runQueue(this.makePrompts(template, findWorker() ? 1 : 3, 4));
+    await poll(`a worker, and the workflow's models on ${this.helper}`, () => {
       const { warm_pcs, prompts, note } = den.call("/distorch/sidebar").lookahead ?? {};
-      const hasChild = den.readLog().includes(`process ${findChild()?.pid} is ready`);
-      return hasChild && warm_pcs?.includes(this.helper) && !prompts.length && !note.includes("loading");
+      return findWorker() && warm_pcs?.includes(this.helper) && !prompts.length && !note.includes("loading");
     });
   }
 

@@ -6,7 +6,7 @@
 
 import assert from "node:assert/strict";
 import { checkReport, checkWarmQueue, compareWithComfyUI, countServed, listTrouble } from "./gpu_checks.mjs";
-import { guest } from "./gpu_direct.mjs";
+import { declined, guest } from "./gpu_direct.mjs";
 import { poll } from "./gpu_pc.mjs";
 import { readmeOnePC, readmeTwoPCs } from "./gpu_readme.mjs";
 import { outOfMemory, remoteFile, routes, video } from "./gpu_routes.mjs";
@@ -74,21 +74,10 @@ function expectFault(household, pc, fault, cause, options) {
   });
 }
 
-/** Ends the child as the system does when it lacks RAM, so that the next queue needs a new one. */
-async function endChild({ den }) {
-  process.kill(den.findGPUProcess("child").pid, "SIGKILL");
-  await poll("the child to end", () => !den.findGPUProcess("child"));
-}
-
-/**
- * Presses the tab's button that unloads the models, until they are gone. A workflow's automatic check may be running
- * after its warm-up, and then loads its next model again.
- */
-function unloadModels({ den }) {
-  return poll("the models to unload", () => {
-    den.call("/distorch/unload", {});
-    return den.call("/distorch/sidebar").models.length === 0;
-  });
+/** Ends the guest as the system does when it lacks RAM, so that the next queue needs a new one. */
+async function endGuest({ attic }) {
+  process.kill(attic.findChild().pid, "SIGKILL");
+  await poll("the guest to end", () => !attic.findChild());
 }
 
 /**
@@ -117,28 +106,26 @@ async function rest(household) {
     machines.map((pc) => pc.state),
     ["ready", "ready"],
   );
-  const roles = household.pcs.map((pc) => pc.listGPUProcesses().map((process) => process.role));
   assert.deepEqual(
-    roles.map((list) => list.sort().join(" and ")),
-    ["child and comfyui", "comfyui and worker"],
+    household.den.listGPUProcesses().map((process) => process.role),
+    ["comfyui"],
   );
-  return "den's GPU has only the contexts of ComfyUI and its child";
+  assert.ok(household.attic.findChild(), "no guest has tested attic's GPU");
+  return "den's GPU has only the context of ComfyUI";
 }
 
 async function idleComfyUI(household) {
   const { attic } = household;
   await household.warmUp("sdxl");
-  await unloadModels(household);
-  assert.ok(attic.findGPUProcess("comfyui").hasWeights, "attic's ComfyUI was unloaded without need");
-  await withSetting(attic, "weights_mib", attic.readFreeMemory() - 32, () => awaitServing(household, 9));
-  assert.ok(!attic.findGPUProcess("comfyui").hasWeights);
+  await poll("attic's ComfyUI to unload", () => !attic.findGPUProcess("comfyui").hasWeights);
+  await awaitServing(household, 9);
   return "attic's ComfyUI unloaded its weights, and attic served a prompt";
 }
 
 async function fullSecondGPU(household) {
   const { attic } = household;
   await household.warmUp("sdxl");
-  await unloadModels(household);
+  await endGuest(household);
   const cause = /other programs hold .* on attic/;
   const { sentence } = await withSetting(attic, "held_mib", attic.readFreeMemory(), () =>
     expectCause(household, cause),
@@ -148,15 +135,11 @@ async function fullSecondGPU(household) {
 }
 
 async function kernelError(household) {
-  const cause = /^attic .*CUDNN_STATUS_EXECUTION_FAILED/;
-  let outcome;
-  // SDXL is a recorded model, and FLUX.2 klein is hand-written. Their errors take different paths.
-  for (const template of ["sdxl", "klein"]) {
-    await household.warmUp(template);
-    outcome = await expectFault(household, household.attic, "worker-kernel-error", cause, { template });
-    checkReport(household, outcome.results, cause);
-  }
-  return outcome.sentence;
+  await household.warmUp("sdxl");
+  const cause = /attic.*CUDNN_STATUS_EXECUTION_FAILED/;
+  const { sentence, results } = await expectFault(household, household.attic, "child-kernel-error", cause);
+  checkReport(household, results, cause);
+  return sentence;
 }
 
 async function lostPC(household) {
@@ -173,7 +156,7 @@ async function lostPC(household) {
 async function childCrash(household) {
   await household.warmUp("sdxl");
   const cause = /child process crashes.*exit code -11/;
-  const { sentence, results } = await expectFault(household, household.den, "child-crash", cause);
+  const { sentence, results } = await expectFault(household, household.attic, "child-crash", cause);
   checkReport(household, results, cause);
   return sentence;
 }
@@ -183,32 +166,21 @@ async function childCrash(household) {
  * a later one hangs that no prompt cancels. The child is then ended after a minute without CPU time.
  */
 async function childHang(household) {
-  const { den } = household;
+  const { den, attic } = household;
   await household.warmUp("sdxl");
-  const onTab = onceAtticSamples(() => den.setGPU("faults=child-hang"));
+  const onTab = onceAtticSamples(() => attic.setGPU("faults=child-hang"));
   const options = { onTab, delayMs: 60_000 };
-  const outcome = await expectCause(household, /child process hangs/, options).finally(() => den.setGPU("faults="));
+  const outcome = await expectCause(household, /child process hangs/, options).finally(() => attic.setGPU("faults="));
   assert.notEqual(den.readScreen().title, "Your PCs are ready");
   return outcome.sentence;
 }
 
 async function childWithoutGPU(household) {
   await household.warmUp("sdxl");
-  await endChild(household);
-  const cause = /cannot open this PC's GPU.*busy or unavailable/;
-  const { sentence, results } = await expectFault(household, household.den, "child-no-context", cause);
+  await endGuest(household);
+  const cause = /busy or unavailable/;
+  const { sentence, results } = await expectFault(household, household.attic, "child-no-context", cause);
   checkReport(household, results, cause);
-  return sentence;
-}
-
-async function fullFirstGPU(household) {
-  const { den } = household;
-  await household.warmUp("sdxl");
-  await endChild(household);
-  // ComfyUI can still sample in 200 MiB, but no further context fits.
-  const { sentence } = await withSetting(den, "held_mib", den.readFreeMemory() - 200, () =>
-    expectCause(household, /this PC's GPU is too full/),
-  );
   return sentence;
 }
 
@@ -242,7 +214,6 @@ export const faultScenes = [
   "child-crash",
   "child-hang",
   "child-without-gpu",
-  "full-first-gpu",
   "missing-name",
 ];
 
@@ -268,8 +239,8 @@ export const scenes = {
   "child-crash": childCrash,
   "child-hang": childHang,
   "child-without-gpu": childWithoutGPU,
-  "full-first-gpu": fullFirstGPU,
   "missing-name": missingName,
   restart,
+  declined,
   guest,
 };

@@ -5,7 +5,7 @@
 
 import assert from "node:assert/strict";
 import { countServed } from "./gpu_checks.mjs";
-import { checkDirectImages, checkOwnLoaderAndPreviews, makeAncestralPrompts } from "./gpu_direct.mjs";
+import { checkDirectImages, checkOwnLoaderAndPreviews, checkSplitModel, makeAncestralPrompts } from "./gpu_direct.mjs";
 import { Household } from "./gpu_household.mjs";
 import { poll } from "./gpu_pc.mjs";
 
@@ -47,17 +47,14 @@ function readHelper(pc) {
   return gpus[0];
 }
 
-/** Has the agent take the GPU from the direct child, and serve a prompt. */
-async function checkAgent(household) {
+/** Turns jobs off, which must end the child and leave only the agent. */
+async function checkWithoutJobs(household, findWorker) {
   const pc = household.den;
   pc.call("/settings", { "distorch.directJobs": false });
-  await poll(
-    "the direct child to end",
-    () => readHelper(pc).engine === "agent" && !pc.findGPUProcess("child", helpersGPU),
-  );
-  await household.warmUp("klein");
-  assert.ok(countServed((await runWatchedQueue(household, 5)).results), "the agent served no prompt");
-  assert.ok(pc.findGPUProcess("worker", helpersGPU), "no worker has memory on the other GPU");
+  await poll("the child to end", () => !findWorker());
+  await checkSplitModel(household);
+  pc.call("/settings", { "distorch.directJobs": true });
+  await household.warmUp("klein", findWorker);
 }
 
 /** Gets the Household of the other scenes, and uses only its files. */
@@ -78,22 +75,23 @@ export async function onePC(paired) {
     await useOwnGPUs(pc);
     household.keepSingleImagesHere();
     assert.ok(readHelper(pc).is_used);
-    await household.warmUp("klein", helpersGPU);
+    const findWorker = () => pc.findGPUProcess("child", helpersGPU);
+    await household.warmUp("klein", findWorker);
     const { results } = await runWatchedQueue(household, 8);
     const served = countServed(results);
     assert.ok(served >= 2, `${helper} served only ${served} of 8`);
-    assert.ok(pc.findGPUProcess("child", helpersGPU)?.hasWeights, "no direct child has weights on the other GPU");
+    assert.ok(findWorker()?.hasWeights, "no direct child has weights on the other GPU");
     assert.equal(pc.findChild(), undefined, "a child has opened ComfyUI's GPU");
     await checkDirectImages(household, results);
     const ownLoader = await checkOwnLoaderAndPreviews(household);
-    await checkAgent(household);
+    await checkWithoutJobs(household, findWorker);
 
     pc.call("/settings", { "distorch.gpus": { [readHelper(pc).key]: false } });
     await poll("the GPU to be off", () => !readHelper(pc).is_on);
     const { is_used: isUsed, reason } = readHelper(pc);
     assert.ok(!isUsed && reason, "the tab has no reason for the unused GPU");
     assert.equal(countServed((await runWatchedQueue(household, 3)).results), 0);
-    const summary = `${helper} served ${served} of 8 with ComfyUI's own pixels, then some by its agent, and none when off`;
+    const summary = `${helper} served ${served} of 8 with ComfyUI's own pixels, and none when off`;
     return `${summary}; ${ownLoader}`;
   } finally {
     await pc.switchOff();

@@ -6,36 +6,36 @@
 
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
-import { cpSync, mkdirSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
+import { cpSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
 import { pathToFileURL } from "node:url";
 import { root } from "../page/harness/cluster.mjs";
 import { buildProgram, cloneTree, publishTree, run } from "./clone.mjs";
 import { GPUPC, poll } from "./gpu_pc.mjs";
-import { PC, python } from "./household.mjs";
-import { ManagerPipe } from "./manager_pipe.mjs";
-import { makeWorkflow, modelFile } from "./steps.mjs";
+import { python } from "./household.mjs";
+import { installSlowSteps, makeWorkflow, modelFile } from "./steps.mjs";
 
 const checkout = process.env.COMFYUI_DIR;
 let seed = 0;
 
-/** Returns den, whose ComfyUI has a model but not distorch, and attic, which has nothing. Both compute on the CPU. */
+/** Returns den, whose ComfyUI has a model but not distorch, and attic, which has the archive. Both compute on the CPU. */
 async function createPCs(t, name) {
   const folder = join(root, ".cache/setup/我的 安装", name);
   rmSync(folder, { recursive: true, force: true });
   const den = await GPUPC.create("den", folder);
-  const attic = await PC.create("attic", folder);
+  const attic = await GPUPC.create("attic", folder);
   t.after(() => Promise.all([den.destroy(), attic.destroy()]));
   den.connectTo(attic);
   den.setAddress(10);
   attic.setAddress(11);
-  den.deviceFlags = ["--cpu"];
-  for (const pc of [den, attic]) pc.env.DISTORCH_TEST_RATES = "fixed";
-  Object.assign(den.env, { DISTORCH_TEST_DEMO: join(root, "demo"), DISTORCH_TEST_MODELS: den.folder });
+  for (const pc of [den, attic]) {
+    pc.deviceFlags = ["--cpu"];
+    pc.env.DISTORCH_TEST_RATES = "fixed";
+    installSlowSteps(pc);
+  }
   cpSync(join(root, "demo/demo.safetensors"), join(den.comfyUI, "models/diffusion_models", modelFile));
-  mkdirSync(join(den.comfyUI, "custom_nodes"));
-  symlinkSync(join(root, "comfyui/tests/real/nodes"), join(den.comfyUI, "custom_nodes/other-pack"));
+  attic.unpack(pack(attic));
   return [den, attic];
 }
 
@@ -61,11 +61,11 @@ function makeImages(pc, count) {
 }
 
 async function pair(den, attic) {
-  const manager = new ManagerPipe(attic);
+  await attic.startComfyUI(checkout);
   await den.click("Add a PC");
-  await manager.click("Share this GPU");
-  for (const side of [den, manager]) await side.click("The digits match");
-  await manager.see(/^Sharing with den/);
+  await attic.click("Share this GPU");
+  for (const pc of [den, attic]) await pc.click("The digits match");
+  await attic.click("Allow ComfyUI jobs");
 }
 
 /** Runs queues until attic has served a prompt. On a slow machine, a queue can end before attic has the model. */

@@ -5,7 +5,7 @@
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
-import { cpSync, existsSync, mkdirSync, readdirSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
+import { cpSync, existsSync, mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
 import { root, until } from "../page/harness/cluster.mjs";
@@ -15,12 +15,14 @@ import {
   checkDashboard,
   click,
   compareDigits,
+  installSlowSteps,
   modelFile,
   openTab,
   postClick,
   recordReadmeQueue,
   remove,
   runQueue,
+  runSplitModel,
   see,
 } from "./steps.mjs";
 import { cloneRepository, makeLine, proxyPort, send, startProxy } from "./visitor.mjs";
@@ -50,8 +52,7 @@ function readDemoModel(variant = 0) {
 /** Puts the archive, another node pack and a model into the folder pc.comfyUI. */
 function installComfyUI(pc, model) {
   pc.unpack(archive);
-  symlinkSync(join(root, "comfyui/tests/real/nodes"), join(pc.comfyUI, "custom_nodes/other-pack"));
-  Object.assign(pc.env, { DISTORCH_TEST_DEMO: join(root, "demo"), DISTORCH_TEST_MODELS: pc.folder });
+  installSlowSteps(pc);
   mkdirSync(join(pc.comfyUI, "models/diffusion_models"), { recursive: true });
   writeFileSync(join(pc.comfyUI, "models/diffusion_models", modelFile), model);
 }
@@ -121,6 +122,7 @@ test("two ComfyUIs", async (t) => {
   const pcs = await createHousehold(t, "two-comfyuis");
   const [den, attic] = pcs;
   attic.unpack(archive);
+  installSlowSteps(attic);
   await Promise.all(pcs.map(openComfyUI));
   assert.equal(postClick(attic, { url: `http://${den.address}:8188` }), 403);
   for (const header of ["Origin: http://example.com", "X-Forwarded-For: 192.168.77.11", "Host: example.com"]) {
@@ -142,8 +144,9 @@ test("two ComfyUIs", async (t) => {
   await compareDigits(den, attic);
   for (const pc of pcs) await click(pc, "The digits match");
   await see(attic, "ready", "Sharing with den");
+  await click(attic, "Allow ComfyUI jobs");
   await see(den, "ready", /Your PCs are ready.*"Use my other GPUs" is now on/);
-  assert.equal(den.clicks + attic.clicks, 6);
+  assert.equal(den.clicks + attic.clicks, 7);
   t.diagnostic(
     `ready after ${den.clicks + attic.clicks} clicks and ${Math.round((performance.now() - start) / 1000)} s`,
   );
@@ -181,6 +184,7 @@ test("a second ComfyUI on the first PC, and three models of one name", async (t)
   await click(attic, "Share this GPU");
   await compareDigits(den, attic);
   for (const pc of pcs) await click(pc, "The digits match");
+  await click(attic, "Allow ComfyUI jobs");
   await see(den, "ready", "Your PCs are ready");
   for (const pc of pcs) await pc.page.close();
 
@@ -238,8 +242,8 @@ test("a second PC without ComfyUI", async (t) => {
   attic.setAddress(21);
   const command = attic.run("sed", "-n", "s/^Exec=/exec /p", join(attic.home, entry));
   await Promise.all([openComfyUI(den), attic.start(["/bin/sh", "-c", `echo started; ${command}`], /started/)]);
-  await see(den, "ready", "Your PCs are ready");
-  t.diagnostic(`after a login with new addresses: ${await runQueue(den, 8)}`);
+  await den.page.locator(".distorch-gpu", { hasText: /^attic/ }).getByText("Install ComfyUI").first().waitFor({ state: "attached" });
+  await runSplitModel(den);
 
   await openSetupPage(attic);
   await see(attic, "ready");

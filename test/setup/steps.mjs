@@ -5,7 +5,7 @@
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
-import { readFileSync } from "node:fs";
+import { cpSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
 import { root, until } from "../page/harness/cluster.mjs";
@@ -38,25 +38,23 @@ export async function compareDigits(...pcs) {
   assert.equal(second, first);
 }
 
-/** Returns the demo with ComfyUI's own loader. A node of another pack makes an image take about 8 s, as on a GPU. */
+/** Installs the node pack with which an image of makeWorkflow takes about 8 s, as on a GPU. */
+export function installSlowSteps(pc) {
+  cpSync(join(root, "comfyui/tests/real/household/slow_steps.py"), join(pc.comfyUI, "custom_nodes/slow_steps.py"));
+}
+
+/** Returns the demo with ComfyUI's own loader. */
 export function makeWorkflow() {
   const nodes = JSON.parse(readFileSync(join(root, "comfyui/example_workflows/api/distorch_demo.json"), "utf8"));
   nodes[1] = { class_type: "UNETLoader", inputs: { unet_name: modelFile, weight_dtype: "default" } };
-  nodes[9] = { class_type: "DistorchTestPaced", inputs: { model: ["1", 0], tag: "setup", milliseconds: 1000 } };
   Object.assign(nodes[5].inputs, { width: 64, height: 64 });
-  Object.assign(nodes[6].inputs, { model: ["9", 0], steps: 8 });
+  nodes[6].inputs.steps = 8;
   return nodes;
 }
 
-/**
- * Runs in the page. It fits the workflow into the window of README's recording. The node that slows the steps down is
- * removed from the canvas, and stays in the queued prompts.
- */
+/** Runs in the page. It fits the workflow into the window of README's recording. */
 function arrangeNodes() {
   const { graph, canvas } = window.app;
-  graph.remove(graph.getNodeById(9));
-  const sampler = graph.getNodeById(6);
-  graph.getNodeById(1).connect(0, sampler, sampler.findInputSlot("model"));
   const places = { 1: [0, 0], 2: [0, 150], 3: [0, 290], 4: [0, 345], 5: [0, 400], 6: [310, 0] };
   Object.assign(places, { 7: [620, 65], 8: [620, 120] }); // below ComfyUI's progress bar
   for (const [id, place] of Object.entries(places)) graph.getNodeById(id).pos = place;
@@ -103,6 +101,17 @@ export async function runQueue(pc, count) {
   assert.ok(log.includes("sampled ahead on attic") && !log.includes("Traceback"), `see ${pc.log}`);
   assert.match(summary, /attic/);
   return summary.replaceAll(/\n+/g, " | ");
+}
+
+/** Runs the workflow with Run on attic, which has no worker. Its agent must compute. */
+export async function runSplitModel(pc) {
+  const body = JSON.stringify({ prompt: makeWorkflow(), extra_data: { distorch_run_on: "attic" } });
+  const call = (path, options) =>
+    pc.page.evaluate(async (request) => (await fetch(...request)).json(), [path, options]);
+  const { prompt_id: id } = await call("/prompt", { method: "POST", body });
+  const entry = await until("the prompt to end", async () => (await call(`/history/${id}`, {}))[id]);
+  assert.equal(entry.status.status_str, "success");
+  assert.deepEqual(Object.values(entry.distorch.samplers), [{ route: "elsewhere", gpus: ["attic"], engine: "agent" }]);
 }
 
 /** Opens the dashboard from the tab, which must show both PCs without a sign-in. */

@@ -35,8 +35,7 @@ func Sections() (all []harness.Section) {
 // eveningScene is one action of the user.
 type eveningScene struct {
 	name, title string // -parts selects by the name
-	// presses has the number of prompts that each press of Run queues. The user waits for them before the next press.
-	presses     []int
+	prompts     int    // The user waits for each one before the next.
 	edits       templateEdits
 	hasNewTexts bool
 	isOther     bool // it uses the other model
@@ -46,22 +45,19 @@ type eveningScene struct {
 // scenes returns the evening in order.
 func (m eveningModel) scenes() []eveningScene {
 	all := []eveningScene{
-		{name: "first", title: "the first prompt", presses: []int{1}, hasNewTexts: true},
-		{name: "edited", title: "two edited prompts", presses: []int{1, 1}, hasNewTexts: true},
-		{name: "warm", title: "another seed", presses: []int{1}},
-		{name: "run4", title: "Run × 4", presses: []int{4}},
-		{name: "run8-equal", title: "Run × 8, equal texts", presses: []int{8}, awaitCopy: true},
-		{name: "run8-new", title: "Run × 8, new texts", presses: []int{8}, awaitCopy: true, hasNewTexts: true},
-		{name: "other", title: "another model", presses: []int{1}, hasNewTexts: true, isOther: true},
-		{name: "back", title: "back to the first model", presses: []int{1}, hasNewTexts: true},
+		{name: "first", title: "the first prompt", prompts: 1, hasNewTexts: true},
+		{name: "edited", title: "two edited prompts", prompts: 2, hasNewTexts: true},
+		{name: "warm", title: "another seed", prompts: 1},
+		{name: "other", title: "another model", prompts: 1, hasNewTexts: true, isOther: true, awaitCopy: true},
+		{name: "back", title: "back to the first model", prompts: 1, hasNewTexts: true},
 	}
 	if !m.isCheckpoint() {
 		return all
 	}
 	return append(all, []eveningScene{
-		{name: "patch-added", title: "FreeU added, two steps", presses: []int{1}, edits: templateEdits{isPatched: true, steps: 2}},
-		{name: "patched", title: "another seed with FreeU", presses: []int{1}, edits: templateEdits{isPatched: true}},
-		{name: "strength", title: "another LoRA strength, two steps", presses: []int{1}, edits: templateEdits{strength: 0.8, steps: 2}},
+		{name: "patch-added", title: "FreeU added, two steps", prompts: 1, edits: templateEdits{isPatched: true, steps: 2}},
+		{name: "patched", title: "another seed with FreeU", prompts: 1, edits: templateEdits{isPatched: true}},
+		{name: "strength", title: "another LoRA strength, two steps", prompts: 1, edits: templateEdits{strength: 0.8, steps: 2}},
 	}...)
 }
 
@@ -222,13 +218,9 @@ func (h *eveningHome) runScene(ctx context.Context, m eveningModel, s eveningSce
 	}
 	backoff.Sleep(ctx, time.Second) // ComfyUI collects garbage after a prompt
 	result, before := &sceneResult{}, h.readUsage()
-	for _, count := range s.presses {
-		var prompts []comfyui.Graph
-		for range count {
-			h.edits = s.nextEdits(h.edits)
-			prompts = append(prompts, newTemplate(h.Writer, m, h.edits).Graph)
-		}
-		if err := h.Comfy.Follow(ctx, &result.Timeline, prompts); err != nil {
+	for range s.prompts {
+		h.edits = s.nextEdits(h.edits)
+		if err := h.Comfy.Follow(ctx, &result.Timeline, []comfyui.Graph{newTemplate(h.Writer, m, h.edits).Graph}); err != nil {
 			return nil, err
 		}
 	}

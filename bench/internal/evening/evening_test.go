@@ -15,13 +15,13 @@ import (
 	"github.com/distorch/distorch/bench/internal/household"
 )
 
-// TestEveningPromptsDiffer checks that ComfyUI's cache can answer no prompt, and which queue needs the text encoder.
+// TestEveningPromptsDiffer checks that ComfyUI's cache can answer no prompt, and which scene needs the text encoder.
 func TestEveningPromptsDiffer(t *testing.T) {
 	for _, m := range eveningModels() {
 		graphs, texts, newTexts := map[string]bool{}, map[int]bool{}, map[string]int{}
 		var edits templateEdits
 		for _, s := range m.scenes() {
-			for range s.presses[0] {
+			for range s.prompts {
 				edits = s.nextEdits(edits)
 				graph := fmt.Sprint(newTemplate(household.PromptWriter{}, m, edits).Graph)
 				if graphs[graph] {
@@ -33,7 +33,7 @@ func TestEveningPromptsDiffer(t *testing.T) {
 				graphs[graph], texts[edits.text] = true, true
 			}
 		}
-		if newTexts["warm"] != 0 || newTexts["run8-equal"] != 0 || newTexts["run8-new"] != 8 {
+		if newTexts["warm"] != 0 || newTexts["edited"] != 2 {
 			t.Errorf("%s has these numbers of new texts: %v", m.name, newTexts)
 		}
 	}
@@ -52,9 +52,9 @@ func newSceneResult(sampling, saving int64) *sceneResult {
 
 func TestEveningFigures(t *testing.T) {
 	b := &eveningBench{Report: harness.NewReport(io.Discard), model: eveningModels()[0], bytes: 4e9}
-	one := eveningResult{scenes: map[string]*sceneResult{"first": newSceneResult(9, 1), "warm": newSceneResult(50, 1), "run8-new": newSceneResult(80, 10)}}
+	one := eveningResult{scenes: map[string]*sceneResult{"first": newSceneResult(9, 1), "warm": newSceneResult(50, 1)}}
 	two := eveningResult{
-		scenes: map[string]*sceneResult{"first": newSceneResult(10, 1), "run8-new": newSceneResult(50, 10)},
+		scenes: map[string]*sceneResult{"first": newSceneResult(10, 1)},
 		copied: copyEnd{time.Unix(40, 0), eveningUsage{sent: 4e9, pcs: [2]pcUsage{{agent: 99}, {agent: 8}}}},
 	}
 	b.reportFigures(one, two)
@@ -63,7 +63,6 @@ func TestEveningFigures(t *testing.T) {
 	rows := joinRows(b.Report)
 	for _, want := range []string{
 		"the first prompt: two PCs ÷ one | 1.100 |  |",
-		"new texts: gain | 1.500 |  | serial work of 10.0 s limits it to 1.80",
 		"the link's time | 1.250 |  |",
 		"the link's time | never |  |",
 	} {

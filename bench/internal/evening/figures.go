@@ -29,9 +29,6 @@ func (b *eveningBench) reportFigures(one, two eveningResult) {
 			continue
 		}
 		b.Ratio(s.title+": two PCs ÷ one", both.Seconds()/alone.Seconds(), "%.1f s and %.1f s; %s", both.Seconds(), alone.Seconds(), both.describe())
-		if s.presses[0] > 1 {
-			b.Ratio(s.title+": gain", alone.Seconds()/both.Seconds(), "serial work of %.1f s limits it to %.2f", alone.SerialSeconds(), alone.MaxGain())
-		}
 	}
 	if warm := one.scenes["warm"]; warm != nil {
 		transfers := max(0, b.bytes-eveningGPUBytes) / eveningBusRate

@@ -83,7 +83,7 @@ func (s dispatchScene) runWithDistorch(
 	if err != nil {
 		return err
 	}
-	h.hasGuests = !s.hasOnlyAgents
+	h.hasGuests = true
 	h.setRAM(householdRAM)
 	if err := h.startWithFiles(ctx, s.pcs, s.workload.listFiles()); err != nil {
 		return err

@@ -70,7 +70,7 @@ func TestOnlyEqualBaselinesAreReused(t *testing.T) {
 			withAlone = append(withAlone, s.name)
 		}
 	}
-	if got, want := fmt.Sprint(complete, withAlone), "[klein one-pc agent-klein] [unequal-second-pc]"; got != want {
+	if got, want := fmt.Sprint(complete, withAlone), "[klein one-pc] [unequal-second-pc]"; got != want {
 		t.Errorf("got %s, want %s", got, want)
 	}
 }

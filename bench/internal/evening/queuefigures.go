@@ -7,11 +7,15 @@ import (
 	"fmt"
 	"maps"
 	"math"
+	"regexp"
 	"slices"
 	"strings"
 
 	"github.com/distorch/distorch/bench/internal/harness"
 )
+
+// childLine matches the line of ComfyUI's log that has a child's RAM.
+var childLine = regexp.MustCompile(`process \d+ is ready to sample.* with (.+?) of RAM`)
 
 // report reports one queue: the seconds of the three sides, both ratios, and the prompts of each GPU.
 func (s dispatchScene) report(r *harness.Report, reference baselines, result queueResult) {
@@ -70,7 +74,7 @@ func (s dispatchScene) computeShortestSeconds(alone aloneResult, length int) flo
 func (s dispatchScene) reportChildren(r *harness.Report, log string) {
 	var sizes []string
 	for _, child := range childLine.FindAllStringSubmatch(log, -1) {
-		sizes = append(sizes, child[2])
+		sizes = append(sizes, child[1])
 	}
 	details := "ComfyUI's PC needs none."
 	if len(sizes) > 0 {

@@ -18,8 +18,6 @@ type dispatchScene struct {
 	workload    workload
 	prompts     int // If they are more than queueLength, a queue of that length runs first.
 
-	hasOnlyAgents bool // The other PCs have no ComfyUI.
-
 	// These are the targets. A zero value is none.
 	minShare float64 // distorch's speed ÷ the dispatcher's, in the longer queue; 0 is no target
 }
@@ -40,10 +38,6 @@ func dispatchScenes() []dispatchScene {
 			pcs: onePC, workload: klein, prompts: 32, minShare: 0.95,
 		},
 		{
-			name: "agent-klein", title: "klein, a second PC without ComfyUI",
-			pcs: twoPCs, workload: klein, prompts: 32, hasOnlyAgents: true,
-		},
-		{
 			name: "unequal-first-pc", title: "klein, an RTX 3090 and a 3060 in ComfyUI's PC",
 			pcs: []simulatedPC{{rtx3090, rtx3060}}, workload: klein, prompts: 8,
 		},
@@ -59,10 +53,6 @@ func dispatchScenes() []dispatchScene {
 		{
 			name: "one-pc-sdxl", title: "SDXL with a LoRA, two equal GPUs in one PC",
 			pcs: onePC, workload: sdxl, prompts: 16,
-		},
-		{
-			name: "agent-sdxl", title: "SDXL with a LoRA, a second PC without ComfyUI",
-			pcs: twoPCs, workload: sdxl, prompts: 16, hasOnlyAgents: true,
 		},
 		{
 			name: "lora-sweep", title: "SDXL with a new LoRA strength each, two PCs",

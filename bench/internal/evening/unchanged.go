@@ -76,7 +76,7 @@ func (s unchangedScene) isPrepared() bool {
 }
 
 // edits returns the edits of the scene's prompt i, which are equal with and without the node pack. Each prompt has its
-// own seed, so its requests differ although the agents' stand-ins encode all texts to zeros.
+// own seed.
 func (s unchangedScene) edits(i int) templateEdits {
 	edits := templateEdits{seed: s.firstSeed + i, text: firstText, isPatched: true}
 	if s.hasNewTexts {
@@ -219,9 +219,6 @@ func (b *eveningBench) runWithOtherPC(ctx context.Context, name string, scenes [
 		return nil, err
 	}
 	b.Note("ComfyUI with the node pack and two PCs: started in %.0f s", time.Since(begin).Seconds())
-	if scenes[0].kind == firstScene { // a section has this row once
-		defer func() { b.reportChild(h.readLog()) }()
-	}
 	results = unchangedResults{}
 	for i, s := range scenes {
 		if i == 1 {
@@ -270,8 +267,7 @@ func (b *eveningBench) awaitWarmPC(ctx context.Context, h *eveningHome) error {
 		if err != nil {
 			return err
 		}
-		// A release that warms no PC has no list.
-		if status.WarmPCs == nil || slices.Contains(status.WarmPCs, h.Agents[1]) || time.Since(begin) > comfyui.PromptTimeout {
+		if slices.Contains(status.WarmPCs, h.Agents[1]) || time.Since(begin) > comfyui.PromptTimeout {
 			b.Note("  waited %.0f s; warm PCs: %v; the sidebar's note: %q", time.Since(begin).Seconds(), status.WarmPCs, status.Note)
 			return nil
 		}

@@ -111,7 +111,6 @@ func TestUnchangedFigures(t *testing.T) {
 	if err := b.reportUnchanged(alone, both); err != nil {
 		t.Fatal(err)
 	}
-	b.reportChild("[INFO] distorch: process 7 is ready to sample queued prompts after 12.5 s, with 1.2 GB of RAM\n")
 	rows := joinRows(b.Report)
 	for _, want := range []string{
 		"new texts: gain | 1.455 |  | 64.0 s (from 2 prompts) and 44.0 s",
@@ -120,7 +119,6 @@ func TestUnchangedFigures(t *testing.T) {
 		"loads of a local model | 1 |  |",
 		"without pauses: gain | 1.951 |  |",
 		"the wait ÷ ComfyUI alone | 0.300 | ≤ 0.35 |",
-		"a child process | 12.5 s |  | with 1.2 GB of RAM",
 	} {
 		if !strings.Contains(rows, want) {
 			t.Errorf("no row has %q:\n%s", want, rows)

@@ -6,15 +6,11 @@ package evening
 import (
 	"errors"
 	"fmt"
-	"regexp"
 	"slices"
 
 	"github.com/distorch/distorch/bench/internal/comfyui"
 	"github.com/distorch/distorch/bench/internal/harness"
 )
-
-// childLine matches the line of ComfyUI's log that has a child's start time and RAM.
-var childLine = regexp.MustCompile(`process \d+ is ready to sample.* after ([\d.]+) s, with (.+?) of RAM`)
 
 // seconds returns the time from the first press of Run to the end of the last prompt.
 func (r *unchangedResult) seconds() float64 {
@@ -85,11 +81,4 @@ func (b *eveningBench) reportLocal(s unchangedScene, without, with *unchangedRes
 		return fmt.Errorf("%s: the saved pixels differ from those of ComfyUI alone", s.title)
 	}
 	return nil
-}
-
-// reportChild reports the start time and the RAM of the first child process in ComfyUI's log.
-func (b *eveningBench) reportChild(log string) {
-	for _, child := range childLine.FindAllStringSubmatch(log, 1) {
-		b.Row("the start of a child process", child[1]+" s", "", "with %s of RAM", child[2])
-	}
 }

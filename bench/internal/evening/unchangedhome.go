@@ -97,8 +97,9 @@ func (h *eveningHome) startAlone(ctx context.Context, m eveningModel) error {
 	return h.launchComfyUI(ctx)
 }
 
-// startWithOtherPC starts both agents and ComfyUI, with the settings of a new setup.
+// startWithOtherPC starts both agents and ComfyUI, with the settings of a new setup. The second PC runs a guest.
 func (h *eveningHome) startWithOtherPC(ctx context.Context, m eveningModel) error {
+	h.hasGuests = true
 	if err := errors.Join(h.addCustomNodes(), h.linkFiles(calibrationFile)); err != nil {
 		return err
 	}

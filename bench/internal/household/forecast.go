@@ -32,16 +32,6 @@ type householdForecast struct {
 
 const fluxDeployment, vaeDeployment, wanDeployment = "bench-flux", "bench-vae-flux-vae", "bench-wan"
 
-func queueForecast(prompts int) householdForecast {
-	return householdForecast{fluxDeployment, vaeDeployment, func(t replicaTimes) float64 {
-		jobs := make([]float64, len(t.diffusion))
-		for i, forward := range t.diffusion {
-			jobs[i] = householdSteps*forward + t.vae[i] + t.comfyUI/float64(prompts)
-		}
-		return workflow.QueueSeconds(jobs, 0, prompts, 0)
-	}}
-}
-
 func batchForecast(rows int) householdForecast {
 	return householdForecast{fluxDeployment, vaeDeployment, func(t replicaTimes) float64 {
 		return t.comfyUI + householdSteps*workflow.QueueSeconds(t.diffusion, 0, rows, 0) + workflow.QueueSeconds(t.vae, 0, rows, 0)

@@ -12,7 +12,6 @@ func TestHouseholdForecasts(t *testing.T) {
 		forecast householdForecast
 		one, two float64
 	}{
-		"queue":   {queueForecast(12), 12 * 8, 8 * 8},
 		"batch":   {batchForecast(4), 12 + 3*8 + 4, 12 + 3*6 + 3},
 		"tiles":   {tilesForecast(), 12 + 16, 12 + 11},
 		"windows": {windowsForecast(), 12 + 2*12, 12 + 2*8},

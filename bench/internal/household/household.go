@@ -67,9 +67,6 @@ func householdParts() []householdPart {
 	image := func(request func(round int) imageRequest) prompts {
 		return single(func(w PromptWriter, round int) comfyui.Graph { return w.image(request(round)) })
 	}
-	queue := func(count int) prompts {
-		return func(w PromptWriter, round int) []comfyui.Graph { return w.queue(round, count) }
-	}
 	cost := func(name string, request func(round int) imageRequest) householdPart {
 		return householdPart{name: name, compare: (*householdBench).compareWithComfyUI, prompts: image(request)}
 	}
@@ -82,10 +79,6 @@ func householdParts() []householdPart {
 	gain := (*householdBench).compareAgents
 	batch := image(func(round int) imageRequest { return imageRequest{model: "flux", seed: round, batch: 4} })
 	return []householdPart{
-		{"eight queued prompts", gain, queue(8), queueForecast(8)},
-		{name: "one prompt after a queue", compare: (*householdBench).compareAfterQueue, prompts: image(func(round int) imageRequest {
-			return imageRequest{model: "flux", seed: 200 + round}
-		})},
 		{"a batch of four", gain, batch, batchForecast(4)},
 		{"16 VAE tiles", gain, single(PromptWriter.tiles), tilesForecast()},
 		{"six context windows", gain, single(PromptWriter.windows), windowsForecast()},
@@ -101,8 +94,6 @@ func householdParts() []householdPart {
 		{name: "an interrupt during a step", compare: (*householdBench).measureInterrupt, prompts: image(func(round int) imageRequest {
 			return imageRequest{model: "flux", seed: 100 + round}
 		})},
-		// This part comes last, because the cluster remembers that the agent was slow.
-		{"12 prompts, one agent at half speed", (*householdBench).compareUnequal, queue(12), queueForecast(12)},
 	}
 }
 
@@ -298,9 +289,14 @@ func (b *householdBench) compareWithComfyUI(ctx context.Context, p householdPart
 	return nil
 }
 
-// reportGain reports how many times as fast two agents are as one, divided by unit, and the error of
-// its forecast.
-func (b *householdBench) reportGain(ctx context.Context, p householdPart, figure string, unit float64) error {
+// compareAgents reports how many times as fast two agents are as one, and the error of its forecast.
+func (b *householdBench) compareAgents(ctx context.Context, p householdPart) error {
+	if err := b.startWithAgents(ctx, &b.one, "den"); err != nil {
+		return err
+	}
+	if err := b.startWithAgents(ctx, &b.two, AgentNames()...); err != nil {
+		return err
+	}
 	forecaster := &gainForecaster{householdForecast: p.forecast, one: b.one, two: b.two}
 	one, two, err := b.measure(ctx, p, b.one, b.two, forecaster)
 	if err != nil {
@@ -312,36 +308,9 @@ func (b *householdBench) reportGain(ctx context.Context, p householdPart, figure
 		}
 	}
 	gain := harness.MedianRatio(two.warm(), one.warm())
-	b.Ratio(p.name+": "+figure, gain/unit, "%s and %s; with loading, %s and %s; identical outputs; %s",
+	b.Ratio(p.name+": speed of two agents ÷ one", gain, "%s and %s; with loading, %s and %s; identical outputs; %s",
 		harness.Seconds(harness.Median(two.warm())), harness.Seconds(harness.Median(one.warm())), harness.Seconds(two.times[0]), harness.Seconds(one.times[0]), describeCPU(one, two)+describeSteal(two))
 	forecast := harness.Median(forecaster.gains)
 	b.Ratio(p.name+": error of the forecast gain", math.Abs(forecast/gain-1), "forecast %.3g, measured %.3g", forecast, gain)
 	return nil
-}
-
-func (b *householdBench) startBoth(ctx context.Context) error {
-	if err := b.startWithAgents(ctx, &b.one, "den"); err != nil {
-		return err
-	}
-	return b.startWithAgents(ctx, &b.two, AgentNames()...)
-}
-
-func (b *householdBench) compareAgents(ctx context.Context, p householdPart) error {
-	if err := b.startBoth(ctx); err != nil {
-		return err
-	}
-	return b.reportGain(ctx, p, "speed of two agents ÷ one", 1)
-}
-
-func (b *householdBench) compareUnequal(ctx context.Context, p householdPart) error {
-	const slow = 0.5
-	if err := b.startBoth(ctx); err != nil {
-		return err
-	}
-	end, err := cores.Limit(slow, cores.ProcessTree(b.two.Cluster.Process("attic").PID())...)
-	if err != nil {
-		return err
-	}
-	defer end()
-	return b.reportGain(ctx, p, "speed ÷ the sum of both", 1+slow)
 }

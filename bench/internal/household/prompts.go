@@ -104,14 +104,6 @@ func (w PromptWriter) scheduledLoRA(model string, round int) comfyui.Graph {
 	return g
 }
 
-// queue returns the prompts that "Run × count" queues. They differ in their seeds.
-func (w PromptWriter) queue(round, count int) (prompts []comfyui.Graph) {
-	for i := range count {
-		prompts = append(prompts, w.image(imageRequest{model: "flux", seed: 1000*count + round*count + i}))
-	}
-	return prompts
-}
-
 func (w PromptWriter) tiles(round int) comfyui.Graph {
 	g := comfyui.Graph{}
 	latent := g.Add("LoadLatent", comfyui.Inputs{"latent": "tiles.latent"})

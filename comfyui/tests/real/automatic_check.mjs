@@ -1,13 +1,13 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: GPL-3.0-or-later
 
-// Presses the buttons of an excluded PC whose fault has been fixed. automatic_check.py sends the settings.
+// Presses the buttons of an excluded GPU whose fault has been fixed. automatic_check.py sends the settings.
 
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { launch, press } from "../../../test/page/harness/browser.mjs";
 
-const { url, out } = JSON.parse(readFileSync(0, "utf8"));
+const { url, gpu, out } = JSON.parse(readFileSync(0, "utf8"));
 
 const browser = await launch();
 try {
@@ -27,9 +27,9 @@ try {
   await tab.locator("[data-pc-check=excluded]").getByText("NaN or infinite").waitFor();
   await page.screenshot({ path: join(out, "check-excluded.png") });
   await press(page, button("Use it anyway"));
-  await button("Run on attic").waitFor();
+  await button(`Run on ${gpu}`).waitFor();
   await press(page, button("Exclude it"));
-  await button("Run on attic").waitFor({ state: "detached" });
+  await button(`Run on ${gpu}`).waitFor({ state: "detached" });
   await press(page, button("Check again"));
   await tab.locator("[data-pc-check=checked]").waitFor();
   await page.screenshot({ path: join(out, "check-passed.png") });

@@ -1,37 +1,33 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The automatic check excludes a PC with a wrong kernel, and no PC whose kernels are right.
+"""The automatic check excludes a GPU with a wrong kernel, and no GPU whose kernels are right.
 
-The other PC's agent starts its worker through a script that replaces PyTorch's attention. A file selects the fault.
+A setting of the simulated PC spoils the child's attention, in a size that the built-in check does not have.
 """
 
 import json
 import os
 import pathlib
-import shutil
 import subprocess
-import sys
 import urllib.error
 import urllib.request
 from collections.abc import Callable
 from typing import Any
-from unittest import mock
 
-import patches
 import report
 import torch
 from graph import Graph
-from other_pcs import ATTIC, MILLISECONDS, SERVED, SWITCH, OtherPCs
+from held_prompts import MILLISECONDS, NUMBERS, PC, SIDE, TEXT, WAIT_SECONDS, SecondGPU
+from one_pc.pc import SECOND_GPU
 from processes import wait_for
-from queue_ahead import NUMBERS, SIDE, TEXT, WAIT_SECONDS, Base
 from safetensors import safe_open
 from safetensors.torch import load_file, save_file
-from world import DEMO, FLAGS, MODEL
+from world import DEMO, MODEL
 
 LIMIT = 0.25  # the highest one that rounding can give
-ROUNDING = 0.1  # a correct PC must stay below this, whatever its model's limit is
-# With the demo model, which is a Flux, these are the golden families that ComfyUI 0.33 has. unet is a recorded model.
+ROUNDING = 0.1  # a correct GPU must stay below this, whatever its model's limit is
+# With the demo model, which is a Flux, these are the golden families that ComfyUI 0.33 has.
 FAMILIES = (
     "chroma",
     "flux2",
@@ -47,58 +43,26 @@ FAMILIES = (
     "z_image",
     "unet",
 )
-EXACT_GUIDANCE = 4.0  # ComfyUI computes in f32 on a CPU, and the cluster in bf16. Both embed this value equally.
 DTYPES = {"bf16": torch.bfloat16, "fp8": torch.float8_e4m3fn}
-FAULTY_ATTENTION = """
-import pathlib, torch
-def attend(*args, original=torch.nn.functional.scaled_dot_product_attention, file=pathlib.Path({file!r}), **kwargs):
-    y, fault = original(*args, **kwargs), file.read_text()
-    return y.copy_(y.flip(-1)) if fault == "wrong" else y.fill_(float("nan")) if fault == "nan" else y
-torch.nn.functional.scaled_dot_product_attention = attend
-"""
-LAUNCHER = """#!{python}
-import os, sys
-arguments = [{prefix!r} + a if before == "-c" else a for before, a in zip(sys.argv, sys.argv[1:])]
-os.execv(sys.executable, [sys.executable, *arguments])
-"""
 
 Change = Callable[[Graph, list[Any]], list[Any]]  # adds nodes after a MODEL
 
 
-class AutomaticCheck(Base):
+class AutomaticCheck(SecondGPU):
     @classmethod
     def setUpClass(cls) -> None:
-        super().setUpClass()
-        cls.addClassCleanup(cls.agents.close)
-        world, launcher = cls.world, cls.world.folder / "faulty-python"
-        cls.fault = world.folder / "fault"
-        cls.fault.write_text("")
-        launcher.write_text(LAUNCHER.format(python=sys.executable, prefix=FAULTY_ATTENTION.format(file=str(cls.fault))))
-        launcher.chmod(0o755)
-        with mock.patch.dict(patches.TORCH, DISTORCH_AGENT_TORCH_PYTHON=str(launcher)):
-            cls.agents.enter_context(patches.torch_agent(world.cluster, ATTIC))
-        env = {"DISTORCH_LOCAL_NODES": "a,b", "DISTORCH_TEST_FAMILIES": " ".join(FAMILIES)}
-        cls.comfy = world.boot("automatic-check", [*FLAGS, "--cache-classic", "--bf16-unet"], env=env)
-        cls.agents.callback(cls.comfy.stop)
-        cls.input, cls.models, cls.store = (
-            cls.comfy.base / "input",
-            cls.comfy.base / "models",
-            cls.comfy.base / "user" / "distorch-checks.json",
-        )
-        (cls.comfy.base / "user" / "distorch-lookahead.txt").write_text("DistorchTestPaced\nDistorchTestFamilyText\n")
-        cls.comfy.post("/settings", {SWITCH: True})
-        cls.comfy.get("/distorch/sidebar")  # reads the setting, and so starts the child
-
-    @classmethod
-    def tearDownClass(cls) -> None:
-        cls.agents.close()
-        cls.world.cluster.undeploy_all()
+        env = {"DISTORCH_TEST_FAMILIES": " ".join(FAMILIES)}
+        cls.pc = PC(cls.world, cls.__name__, ("--cache-classic", "--bf16-unet"), has_other_packs=False, env=env)
+        cls.addClassCleanup(cls.pc.stop)
+        cls.models = cls.pc.base / "models"
+        cls.store = cls.pc.base / "user" / "distorch-checks.json"
+        (cls.pc.base / "user" / "distorch-lookahead.txt").write_text("DistorchTestPaced\nDistorchTestFamilyText\n")
+        cls.pc.set_switch(True)
 
     def setUp(self) -> None:
-        self.wait_for_ready_children(1)
-        if not self.status()["warm_pcs"]:  # the PC's first job takes much longer than later ones
+        if not self.status()["warm_pcs"]:  # The GPU's first job takes much longer than later ones.
             self.image(*self.queue([self.prompt()]))
-            OtherPCs.wait_until_warm(self)
+            self.wait_until_warm()
         self.assertEqual(self.status()["packs"]["failed"], [])
         self.reset()
         super().setUp()
@@ -110,9 +74,9 @@ class AutomaticCheck(Base):
             g = Graph()
             g.add("PreviewAny", source=next(NUMBERS))
             self.comfy.run(g)
-        self.fault.write_text("")
+        self.pc.change("faults=")
         self.store.unlink(missing_ok=True)
-        wait_for("the other PC", WAIT_SECONDS, lambda: self.status()["other_pcs"] == [ATTIC], 0.2)
+        wait_for("the second GPU", WAIT_SECONDS, lambda: self.status()["other_pcs"] == [SECOND_GPU], 0.2)
 
     def prompt(
         self,
@@ -121,7 +85,6 @@ class AutomaticCheck(Base):
         file: str = MODEL,
         family: str = "",
         weight_dtype: str = "default",
-        guidance: float = EXACT_GUIDANCE,
     ) -> Graph:
         g = Graph()
         g.tag, g.recipe = f"p{next(NUMBERS)}", {"change": change}
@@ -135,7 +98,7 @@ class AutomaticCheck(Base):
             positive, negative = (g.add("DistorchDemoText", prompt=text) for text in (TEXT, ""))
             latent = g.add("EmptySD3LatentImage", width=SIDE, height=SIDE, batch_size=1)
         positive, negative = (
-            g.add("FluxGuidance", conditioning=text, guidance=guidance) for text in (positive, negative)
+            g.add("FluxGuidance", conditioning=text, guidance=3.5) for text in (positive, negative)
         )
         g.sampler = g.add(
             "KSampler", model=change(g, model) if change else model, positive=positive, negative=negative,
@@ -175,10 +138,10 @@ class AutomaticCheck(Base):
 
     def assert_inconclusive(self, g: Graph, cause: str) -> None:
         state, text = self.check(g)
-        self.assertEqual((state, self.status()["other_pcs"]), ("unchecked", [ATTIC]), text)
+        self.assertEqual((state, self.status()["other_pcs"]), ("unchecked", [SECOND_GPU]), text)
         self.assertRegex(text, f"differs from ComfyUI's by .*, but .*{cause}")
 
-    def test_a_correct_pc_is_checked_once(self) -> None:
+    def test_a_correct_gpu_is_checked_once(self) -> None:
         self.assertEqual(self.read_entry()["state"], "unchecked")
         g = self.prompt()
         self.assert_passes(g)
@@ -193,23 +156,23 @@ class AutomaticCheck(Base):
         )
 
     def test_b_wrong_kernel(self) -> None:
-        self.fault.write_text("wrong")
+        self.pc.change("faults=child-wrong")
         served = self.serve_one([self.prompt(5, pace) for _ in range(6)])
         wrong = self.image(served)
-        self.assertRegex("".join(served.texts), SERVED)
+        self.assertTrue(self.is_served(served))
         state, text = self.wait_for_check()
         report.row(
             "automatic check: a wrong attention kernel", f"{self.read_error():.3f}", f"> {LIMIT}", state == "excluded"
         )
         self.assertEqual(state, "excluded", text)
         runs = self.queue([served.graph, self.prompt(5, pace)]) + self.queue(
-            [self.prompt(5, pace)], extra_data={"distorch_run_on": ATTIC}
+            [self.prompt(5, pace)], extra_data={"distorch_run_on": SECOND_GPU}
         )
         (right,) = {self.image(run)[0] for run in runs}
-        self.assertNotEqual(right, wrong[0], "ComfyUI's cache has kept the excluded PC's result")
+        self.assertNotEqual(right, wrong[0], "ComfyUI's cache has kept the excluded GPU's result")
 
     def test_c_wrong_kernel_with_a_lora_and_a_guider(self) -> None:
-        self.fault.write_text("wrong")
+        self.pc.change("faults=child-wrong")
         g = self.prompt(change=lambda g, model: add_lora(g, model, 1.0))
         given = g[g.sampler[0]]["inputs"]
         inputs = {
@@ -224,10 +187,10 @@ class AutomaticCheck(Base):
         self.assertEqual(state, "excluded", text)
 
     def test_d_nan_and_the_buttons(self) -> None:
-        self.fault.write_text("nan")
+        self.pc.change("faults=child-nan")
         state, text = self.check(self.prompt())
         self.assertEqual((state, "NaN" in text), ("excluded", True), text)
-        url, use = f"http://127.0.0.1:{self.comfy.port}", {"pc": ATTIC, "action": "use"}
+        url, use = f"http://127.0.0.1:{self.comfy.port}", {"pc": SECOND_GPU, "action": "use"}
         for body, headers, code in (
             (use, {"X-Forwarded-For": "192.0.2.1"}, 403),
             ([], {}, 400),
@@ -238,8 +201,9 @@ class AutomaticCheck(Base):
                     urllib.request.Request(f"{url}/distorch/check-status", json.dumps(body).encode(), headers)
                 )
             self.assertEqual(caught.exception.code, code)
-        self.fault.write_text("")
-        settings = json.dumps({"url": url, "out": os.environ.get("PAGE_SCREENSHOTS", str(self.world.folder))})
+        self.pc.change("faults=")
+        out = os.environ.get("PAGE_SCREENSHOTS", str(self.world.folder))
+        settings = json.dumps({"url": url, "gpu": SECOND_GPU, "out": out})
         done = subprocess.run(
             ["node", pathlib.Path(__file__).with_suffix(".mjs")],
             input=settings,
@@ -284,13 +248,8 @@ class AutomaticCheck(Base):
         error = self.assert_passes(self.prompt(weight_dtype="fp8_e4m3fn"))
         report.row("automatic check: weight_dtype fp8_e4m3fn", f"{error:.3f}", str(LIMIT))
 
-    def test_e_rounded_guidance_hides_no_wrong_kernel(self) -> None:
-        self.fault.write_text("wrong")
-        state, text = self.check(self.prompt(guidance=3.5))
-        self.assertEqual(state, "excluded", text)
-
     def write_family(self, family: str) -> None:
-        source = self.world.folder / "models" / (f"{family}.safetensors" if family else MODEL)
+        source = self.pc.written / f"{family}.safetensors" if family else DEMO / MODEL
         if family:
             g = Graph()
             g.add("DistorchTestFamilyFile", model=g.add("DistorchTestFamily", family=family))
@@ -307,17 +266,11 @@ class AutomaticCheck(Base):
                 path,
                 metadata,
             )
-            self.addCleanup(
-                shutil.copyfile(path, source.with_name("copy.part")).replace(source.with_name(path.name)).unlink
-            )
 
     def test_f_families(self) -> None:
-        cluster, families = self.world.cluster, ("", *FAMILIES)
+        families = ("", *FAMILIES)
         for family in families:
             self.write_family(family)
-        cluster.wait_until(
-            "the files on all agents", lambda: cluster.copies(name_file(families[-1], "fp8")) == len(cluster.agents)
-        )
         for dtype in DTYPES:
             errors = {}
             for family in families:
@@ -325,16 +278,12 @@ class AutomaticCheck(Base):
                     errors[family or "flux"] = self.assert_passes(
                         self.prompt(file=name_file(family, dtype), family=family)
                     )
-                cluster.undeploy_all()
             worst = max(errors, key=errors.get)
             report.row(
                 f"automatic check: largest error of {len(errors)} families in {dtype} ({worst})",
                 f"{errors[worst]:.3f}",
                 str(LIMIT),
             )
-        self.reset()
-        rounded = self.prompt(file=name_file("flux2", "fp8"), family="flux2", guidance=3.5)  # Only bf16 rounds it.
-        self.assert_inconclusive(rounded, "the rounding of the guidance value")
 
 
 def name_file(family: str, dtype: str) -> str:

@@ -23,6 +23,7 @@ import day
 import differential
 import endpoint_page
 import farm
+import held_prompts
 import input_rules
 import like_comfyui
 import lora_files
@@ -54,6 +55,7 @@ from processes import wait_for
 from report import distance, row
 from safetensors.torch import load_file
 from served.checks import DEFAULT_SEEDS, ServedPrompts, parse_seeds
+from served.guests import GuestPrompts
 from served.laptop import LaptopPrompts
 from two_pcs.laptop import LaptopWithGuest
 from server import Rejected
@@ -681,9 +683,10 @@ ORDER = {
     Text: 10,
     Workflows: 10,
     Borrowing: 10,
-    queue_ahead.QueueAhead: 260,
-    other_pcs.OtherPCs: 260,
-    ServedPrompts: 200,
+    queue_ahead.QueueAhead: 400,
+    other_pcs.OtherPCs: 90,
+    ServedPrompts: 150,
+    GuestPrompts: 150,
     LaptopPrompts: 120,
     LaptopWithGuest: 70,
     automatic_check.AutomaticCheck: 180,
@@ -744,13 +747,13 @@ def run(a) -> int:
             folder = a.keep.resolve()
             folder.mkdir(parents=True)
         LaptopWithGuest.options = argparse.Namespace(**vars(a), folder=folder)
-        Essentials.options = SharedSteps.options = ChosenDevices.options = NodeOutputs.options = OnePC.options = ServedPrompts.options = argparse.Namespace(**vars(a), folder=folder, seeds=parse_seeds(DEFAULT_SEEDS))
+        Essentials.options = SharedSteps.options = ChosenDevices.options = NodeOutputs.options = OnePC.options = GuestPrompts.options = ServedPrompts.options = argparse.Namespace(**vars(a), folder=folder, seeds=parse_seeds(DEFAULT_SEEDS))
         began = time.monotonic()
         world = Check.world = World(pathlib.Path(sys.executable), a.comfyui, a.distorch, folder)
         boundary.Boundary.world = quality_dialog.QualityDialog.world = causal_video.CausalVideo.world = world
         tab_states.TabStates.world = visitor.Visitor.world = world
         moved_workflow.MovedWorkflow.world = templates.Templates.world = world
-        sidebar_tab.SidebarTab.world = farm.Farm.world = overlap.Overlap.world = queue_ahead.Base.world = simulated_gpu.SimulatedGPU.world = world
+        sidebar_tab.SidebarTab.world = farm.Farm.world = overlap.Overlap.world = held_prompts.Base.world = simulated_gpu.SimulatedGPU.world = world
         patches.Patches.world = lora_files.LoRAFiles.world = speed_nodes.SpeedNodes.world = input_rules.InputRules.world = like_comfyui.LikeComfyUI.world = world
         try:
             if a.write_workflows:

@@ -1,20 +1,18 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Counts the saved workflows whose samplers all run ahead with Use my other GPUs. It plans them, and runs no node.
+"""Counts the saved workflows that a worker serves, for each kind of PC. It plans them, and runs no node.
 
     coverage_of_workflows.py COMFYUI_DIR OBJECT_INFO_FILE FOLDER [--new-inputs]
 
-The second run has new seeds. With --new-inputs, it also has new texts, images, videos and sounds.
 FOLDER is the target into which the templates' package was installed, or has one folder of workflows for each author.
-public_workflows.txt lists the workflows of the published figure.
-The last line is the share: of the templates' runs, or of the workflows. Two lines before it is the share of those
-whose jobs need no replay, as far as a plan can tell.
+public_workflows.txt lists the workflows of the published figures. A template counts by its number of runs.
 
-For the templates, it first prints the shares of the runs that a child in ComfyUI's PC and a guest may compute.
-For public workflows, it first prints the shares whose costly nodes all run in a direct job in ComfyUI's PC, and the
-cause for each other workflow. costly_nodes.ini defines those nodes, so that the planner does not judge its own guess.
-It also prints the shares for a guest whose owner allows all installed nodes.
+A workflow *gains* if all its samplers run in the job of a second run, which has new seeds. With --new-inputs, that run
+also has new texts, images, videos and sounds. A public workflow is *whole* if ComfyUI runs none of its costly nodes.
+costly_nodes.ini defines those nodes, so that the planner does not judge its own guess.
+
+It prints a line for each workflow that misses either, with the kind of PC and the reason. The shares follow.
 """
 
 import asyncio
@@ -30,13 +28,14 @@ import sys
 import tempfile
 import time
 import types
+from typing import NamedTuple
 
 HERE = pathlib.Path(__file__).resolve().parent
 sys.path.append(str(HERE.parent))
 import saved_workflows  # noqa: E402
 from bench_forward import import_comfyui  # noqa: E402
 
-# A file whose size the workflow does not state counts as too large for a child, unless it is of such a kind.
+# A file whose size the workflow does not state counts as large, unless it is of such a kind.
 SMALL_FILES = re.compile(r"vae|ae\.|yolo|bbox|segm|sam_vit_b|upscal|esrgan|\dx[-_]|rife|film", re.IGNORECASE)
 PICKLE_ENDINGS = (".bin", ".ckpt", ".pt", ".pth")
 CONTROLNET_FILES, CONTROLNET_BYTES = re.compile(r"control_v11\w+\.pth"), 1_450_000_000  # ControlNet 1.1 in float32.
@@ -49,6 +48,22 @@ TEMPLATES_PACKAGE = "comfyui_workflow_templates_json"
 LABELS = configparser.ConfigParser(allow_no_value=True, delimiters=["="], interpolation=None)
 LABELS.optionxform = str
 LABELS.read_string((HERE / "costly_nodes.ini").read_text(encoding="utf-8"))
+
+
+class PC(NamedTuple):
+    name: str
+    is_guest: bool = True
+    has_packs: bool = True  # It has the sender's node packs.
+    allows_all_nodes: bool = False
+    confines_reads: bool = True
+
+
+PCS = (
+    PC("same-pc", is_guest=False),
+    PC("packs-and-consent", allows_all_nodes=True),
+    PC("without-packs", has_packs=False),
+    PC("windows-without-consent", confines_reads=False),
+)
 
 
 def import_planner(checkout):
@@ -98,19 +113,49 @@ def guess_size(node, name):
     return SMALL_BYTES if node["class_type"] == "UpscaleModelLoader" or SMALL_FILES.search(name) else LARGE_BYTES
 
 
-def read_workflow(workflow):
-    """Returns a workflow as a prompt, and a catalog with its classes."""
+def read_workflow(workflow, pc):
+    """Returns a workflow as a prompt, and a catalog with its classes as a PC has them."""
     found = saved_workflows.to_prompt(workflow, OBJECT_INFO)
     CLASSES.update({name: make_class(name, d) for name, d in found.classes.items() if name not in OWN_CLASSES})
     known = catalog.Catalog(catalog.Permissions(), catalog.Imports())
     known.measure_models = lambda node: measure(node, found.model_bytes)
+    classify = known.classify
+
+    def classify_without_packs(name):
+        kind = classify(name)
+        return dataclasses.replace(kind, is_for_guests=kind.is_for_guests and kind.is_builtin)
+
+    if not pc.has_packs:
+        known.classify = classify_without_packs
     return found, known
 
 
-def find_replay_cause(workflow):
-    """Returns the node because of which ComfyUI replays an agent's jobs, or ""."""
-    found, known = read_workflow(workflow)
-    return planner.make_plan(found.prompt, found.outputs, known, planner.Mode.OTHER_PCS).replay_obstacle
+def make_plan(prompt, outputs, known):
+    """A node that calls a web service has failed in a worker before."""
+    return planner.make_plan(prompt, outputs, known, planner.Mode.OTHER_PCS, failing=set(LABELS["services"]))
+
+
+def explain_refusal(job, pc):
+    """Returns why a PC's worker refuses the nodes of a plan, or "". It follows filters.check_guests_nodes."""
+    if not pc.is_guest:
+        return ""
+    if job.guest_obstacle or pc.allows_all_nodes:
+        return job.guest_obstacle
+    if job.consent_node:
+        return f"{job.consent_node} needs {'consent to all nodes' if pc.has_packs else 'its pack and consent'}"
+    return f"{job.unlisted_node} is not listed" if job.unlisted_node and not pc.confines_reads else ""
+
+
+def choose_job(plan, pc):
+    """Returns the plan of a PC's job, and why it gets none or "". It follows State.find_output_plan."""
+    if not plan.targets:
+        return plan, plan.obstacle or "no sampler has a diffusion model that can move"
+    for_samplers = plan.direct_obstacle or explain_refusal(plan, pc)
+    if plan.output_plan is None:
+        return plan, for_samplers
+    for_outputs = explain_refusal(plan.output_plan, pc)
+    prefers_samplers = for_outputs or pc.is_guest and not pc.allows_all_nodes
+    return (plan, "") if prefers_samplers and not for_samplers else (plan.output_plan, for_outputs)
 
 
 def reads_input(node, known):
@@ -119,28 +164,37 @@ def reads_input(node, known):
     return "TextEncode" in name or ("load" in name.lower() and not MEDIA_TYPES.isdisjoint(known.classify(name).outputs))
 
 
-def find_obstacle(workflow):
+def find_obstacle(workflow, pc):
     """Returns why a sampler of the second of two runs stays in ComfyUI, or ""."""
-    found, known = read_workflow(workflow)
+    found, known = read_workflow(workflow, pc)
     prompt = copy.deepcopy(found.prompt)
     for node, name in found.seed_inputs:
         prompt[node]["inputs"][name] += 1
     for node in prompt.values():
         if HAS_NEW_INPUTS and reads_input(node, known):
             node["inputs"]["changed"] = True
-    first, second = (planner.make_plan(p, found.outputs, known, planner.Mode.OTHER_PCS) for p in (found.prompt, prompt))
-    if not second.targets:
-        return second.obstacle or "no sampler has a diffusion model that can move"
+    first, _ = choose_job(make_plan(found.prompt, found.outputs, known), pc)
+    second, refusal = choose_job(make_plan(prompt, found.outputs, known), pc)
+    if refusal:
+        return refusal
     cached = set(first.digests.values())
     cut = second.cut(lambda node: second.digests[node] in cached and node not in second.sampled)
     enabled = graph.drop_disabled_branches(prompt)
     for node in graph.ancestors(enabled, cut.missing, lambda node: second.digests[node] in cached):
         if second.digests[node] not in cached and not second.classes[node].is_pure:
             return f"{graph.describe_node(prompt, node)} must run before a model in ComfyUI"
-    for node in set(found.samplers) & set(graph.ancestors(enabled, found.outputs)):
-        if second.child_prompt.get(node, {}).get("class_type") != prompt[node]["class_type"]:
+    for node in sorted(set(found.samplers) & set(graph.ancestors(enabled, found.outputs))):
+        if not is_in_job(prompt, second, node):
             return second.obstacle or f"{graph.describe_node(prompt, node)} is not in the job"
-    return ""
+    return next(list_pickles(prompt, second, pc), "")
+
+
+def list_pickles(prompt, job, pc):
+    """Yields a clause for each pack's node that loads a pickle on a guest. Only plain data can be converted."""
+    for node in graph.ancestors(job.child_prompt, job.targets, job.guest_inputs.__contains__) if pc.is_guest else ():
+        is_packs = node not in job.guest_inputs and not job.classes[node].is_builtin
+        if is_packs and any(str(value).endswith(PICKLE_ENDINGS) for value in prompt[node]["inputs"].values()):
+            yield f"{graph.describe_node(prompt, node)} loads a pickle, which may hold more than plain data"
 
 
 def has_label(node, label):
@@ -202,98 +256,55 @@ def is_costly(node):
     return has_label(node, "calls") or has_label(node, "other")
 
 
-def list_direct_causes(found, plan, is_guest=False):
-    """Yields why costly nodes run outside a direct job. It chooses the job as State.find_output_plan does."""
+def list_repetitions(found, plan, pc):
+    """Yields why ComfyUI runs costly nodes of a workflow."""
     enabled = graph.drop_disabled_branches(found.prompt)
     prompt = {node: enabled[node] for node in graph.ancestors(enabled, found.outputs)}
-    job = plan.output_plan or plan
-    if not job.targets:
-        yield f"no job: {job.obstacle or 'no sampler has a diffusion model that can move'}"
+    job, refusal = choose_job(plan, pc)
+    if refusal:
+        yield refusal
         return
-    if job is plan and (cause := plan.direct_obstacle or plan.replay_obstacle):
-        yield f"only an agent's job: {cause}"
-        return
+    left_out = job.obstacle or plan.output_plan and explain_refusal(plan.output_plan, pc)
     yield from (reason for node, reason in job.inputs.items() if not job.classes[node].is_pure)
-    if is_guest and job.guest_obstacle:
-        yield job.guest_obstacle
-    for node in graph.ancestors(job.child_prompt, job.targets, job.guest_inputs.__contains__) if is_guest else ():
-        is_packs = node not in job.guest_inputs and not job.classes[node].is_builtin
-        if is_packs and any(str(value).endswith(PICKLE_ENDINGS) for value in prompt[node]["inputs"].values()):
-            yield f"{graph.describe_node(prompt, node)} loads a pickle, which may hold more than plain data"
+    yield from list_pickles(prompt, job, pc)
     for node, value in prompt.items():
         if not is_costly(value):
             continue
         if has_label(value, "side_effects"):
             cause = "shows or saves something"
         elif not is_in_job(prompt, job, node):
-            cause = "is not in the job" + (f" ({job.obstacle})" if job.obstacle else "")
+            cause = "is not in the job" + (f" ({left_out})" if left_out else "")
         else:
             cause = explain_repetition(prompt, job, node)
         if cause:
             yield f"{graph.describe_node(prompt, node)} {cause}"
 
 
-def print_direct_shares(workflows):
-    served = {}  # By medium: whether each workflow is served, and whether a costly node has a side effect.
-    on_guests = {}  # The same for a guest whose owner allows all installed nodes.
+def count_workflows(workflows, pc, are_templates):
+    """Prints each miss, and returns a line for each share."""
+    outcomes = {}  # By the share's name: the weight of each workflow, and whether it counts.
     milliseconds = []
-    for name, _, workflow in workflows:
-        found, known = read_workflow(workflow)
-        failing = set(LABELS["services"])
-        start = time.thread_time()
-        plan = planner.make_plan(found.prompt, found.outputs, known, planner.Mode.OTHER_PCS, failing=failing)
-        milliseconds.append(1000 * (time.thread_time() - start))
-        causes = list(list_direct_causes(found, plan))
-        enabled = graph.drop_disabled_branches(found.prompt)
-        has_effect = any(has_label(enabled[node], "side_effects") for node in graph.ancestors(enabled, found.outputs))
-        served.setdefault(name_medium(found), []).append((not causes, has_effect))
-        cause = next(list_direct_causes(found, plan, is_guest=True), "")
-        on_guests.setdefault(name_medium(found), []).append(not cause)
-        if cause and not causes:
-            print(f"guest {name_medium(found)} {name}: {cause}")
-        for cause in causes:
-            print(f"direct {name_medium(found)} {name}: {cause}")
-    for medium, listed in sorted(served.items()):
-        columns = [hit for hit, _ in listed], [hit for hit, has_effect in listed if not has_effect]
-        shares = [f"{sum(column)} of {len(column)} ({sum(column) / max(1, len(column)):.1%})" for column in columns]
-        print(
-            f"{medium} with all costly nodes in a direct job: {shares[0]}, or {shares[1]} of those without side effects"
-        )
-    for medium, hits in sorted(on_guests.items()):
-        print(f"{medium} on a guest with all installed nodes: {sum(hits)} of {len(hits)} ({sum(hits) / len(hits):.1%})")
-    print(f"CPU time of a plan: median {statistics.median(milliseconds):.1f} ms, maximum {max(milliseconds):.1f} ms")
-
-
-def find_child_obstacles(workflow, follows_rule):
-    """Returns why a child in ComfyUI's PC gets no job, and why a guest gets none. It follows filters.check_child."""
-    found, known = read_workflow(workflow)
-    classify_class = known.classify
-    unused = "is_for_guests" if follows_rule else "is_for_confined_guests"
-    known.classify = lambda name: dataclasses.replace(classify_class(name), **{unused: False})
-    plan = planner.make_plan(found.prompt, found.outputs, known, planner.Mode.OTHER_PCS)
-    if not plan.targets:
-        return (plan.obstacle or "no job",) * 2
-    for_calls = plan.direct_obstacle or plan.replay_obstacle
-    if plan.output_plan is None:
-        return for_calls, for_calls or plan.guest_obstacle
-    return "", (plan.guest_obstacle or for_calls) and plan.output_plan.guest_obstacle
-
-
-def print_guest_shares(workflows):
-    groups = {}
     for name, weight, workflow in workflows:
-        classes = saved_workflows.to_prompt(workflow, OBJECT_INFO).classes
-        is_later = any(kind not in OWN_CLASSES and described["is_builtin"] for kind, described in classes.items())
-        local, by_rule = find_child_obstacles(workflow, follows_rule=True)
-        _, by_list = find_child_obstacles(workflow, follows_rule=False)
-        groups.setdefault("later" if is_later else "installed", []).append((weight, local, by_rule, by_list))
-        if by_rule and not local:
-            print(f"guest {weight} {name}: {by_rule}")
-    for group, rows in sorted(groups.items()):
-        total = sum(row[0] for row in rows)
-        local, by_rule, by_list = (sum(row[0] for row in rows if not row[column]) / total for column in (1, 2, 3))
-        print(f"runs of {len(rows)} templates with {group} classes: a local child {local:.1%}, ", end="")
-        print(f"a guest with only the rule {by_rule:.1%} ({by_rule / local:.1%} of that), with the list {by_list:.1%}")
+        found, known = read_workflow(workflow, pc)
+        start = time.thread_time()
+        plan = make_plan(found.prompt, found.outputs, known)
+        milliseconds.append(1000 * (time.thread_time() - start))
+        medium = "templates" if are_templates else name_medium(found)
+        causes = {"gain": find_obstacle(workflow, pc)}
+        if not are_templates:
+            causes["whole"] = "; ".join(list_repetitions(found, plan, pc))
+        for share, cause in causes.items():
+            outcomes.setdefault(f"{medium} {share}", []).append((weight, not cause))
+            if cause:
+                print(f"miss {pc.name} {medium} {share} {name}: {cause}")
+    median = statistics.median(milliseconds)
+    times = f"{pc.name}: CPU time of a plan: median {median:.1f} ms, maximum {max(milliseconds):.1f} ms"
+    return [*(f"share {pc.name} {name}: {describe_share(listed)}" for name, listed in sorted(outcomes.items())), times]
+
+
+def describe_share(outcomes):
+    share = sum(weight for weight, counts in outcomes if counts) / sum(weight for weight, _ in outcomes)
+    return f"{sum(counts for _, counts in outcomes)} of {len(outcomes)} ({share:.1%})"
 
 
 def list_workflows(folder):
@@ -312,20 +323,6 @@ if __name__ == "__main__":
     CLASSES, catalog, files, graph, planner = import_planner(checkout)
     OWN_CLASSES = set(CLASSES)
     workflows = list_workflows(pathlib.Path(folder))
-    if pathlib.Path(folder, TEMPLATES_PACKAGE).exists():
-        print_guest_shares(workflows)
-    else:
-        print_direct_shares(workflows)
-    results = [(name, weight, find_obstacle(workflow)) for name, weight, workflow in workflows]
-    gaining = [listed for listed, (*_, obstacle) in zip(workflows, results) if not obstacle]
-    replays = [(name, weight, find_replay_cause(workflow)) for name, weight, workflow in gaining]
-    for name, weight, obstacle in results:
-        if obstacle:
-            print(f"{weight} {name}: {obstacle}")
-    for name, weight, cause in replays:
-        if cause:
-            print(f"{weight} {name}: replayed because of {cause}")
-    print(f"{sum(not cause for *_, cause in replays)} of {len(replays)} need no replay")
-    print(sum(weight for _, weight, cause in replays if not cause) / sum(weight for _, weight, _ in replays))
-    print(f"{sum(not obstacle for *_, obstacle in results)} of {len(results)} workflows")
-    print(sum(weight for _, weight, obstacle in results if not obstacle) / sum(weight for _, weight, _ in results))
+    are_templates = pathlib.Path(folder, TEMPLATES_PACKAGE).exists()
+    shares = [line for pc in PCS for line in count_workflows(workflows, pc, are_templates)]
+    print(*shares, sep="\n")

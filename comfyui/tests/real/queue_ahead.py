@@ -1,38 +1,29 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Queued prompts are sampled ahead on the second PC, and bad input still ends with the right images.
+"""A child on a second GPU samples queued prompts beside other node packs, and bad input still gives the right images.
 
 Each check holds the last step of a first prompt, so the child works ahead for as long as the check needs.
 """
 
 import contextlib
-import itertools
+import copy
+import http.server
 import json
-import re
+import os
+import pathlib
+import subprocess
+import threading
 import time
-import unittest
 
-import patches
-import process_tree
 import psutil
 import torch
 from graph import Graph
-from PIL import Image
+from held_prompts import MILLISECONDS, NUMBERS, PC, SERVED, SIDE, STEPS, SWITCH, TEXT, WAIT_SECONDS, Base, SecondGPU
+from one_pc.pc import SECOND_GPU
 from processes import wait_for
-from safetensors.torch import load_file, save_file
-from world import MODEL, PINS, World
-
-STEPS, MILLISECONDS, SIDE = 8, 40, 32
-LONG_STEPS = 5000  # the demo model is so fast that only a very long queue repays a replica
-TEXT = "large red circle on blue"
-TEXTS = [f"small {colour} circle on {ground}" for colour in ("red", "green") for ground in ("blue", "white", "black")]
-UNET = "unet.safetensors"  # a small SD 1.5, which has no hand-written graph
-SECOND_MODEL = "second_demo.safetensors"
-REPLACED_MODEL = "replaced_demo.safetensors"
-WAIT_SECONDS = 60
-CHILD_START_SECONDS = 300  # the pack's own limit
-NUMBERS = itertools.count()
+from safetensors.torch import save_file
+from world import Sampling
 
 
 def choose_checks(checkout):
@@ -41,305 +32,457 @@ def choose_checks(checkout):
     return QueueAhead if is_new else QueueAheadUnsupported
 
 
-class Base(unittest.TestCase):
-    world: World
-    saves_latents = False  # beside the images, whose eight bits hide a difference in rounding
+class QueueAheadUnsupported(Base):
+    @property
+    def comfy(self):
+        return self.world.comfy
 
+    def test_comfyui_computes_the_queue(self):
+        self.comfy.post("/settings", {SWITCH: True})
+        self.addCleanup(self.comfy.post, "/settings", {SWITCH: False})
+        prompts = [Graph() for _ in range(3)]
+        for seed, g in enumerate(prompts):
+            g.save(Sampling(seed=seed, steps=STEPS).add(g, self.world.local(g)), "unsupported")
+        self.assertEqual({self.comfy.finish(run).status for run in self.queue(prompts)}, {"success"})
+        self.assertEqual(self.children(), [])
+        self.assertIn("update ComfyUI", self.status()["obstacle"])
+
+
+class QueueAhead(SecondGPU):
     @classmethod
     def setUpClass(cls):
-        cls.comfy, cls.expected = cls.world.comfy, {}
-        cls.input = cls.comfy.base / "input"
-        cls.agents = contextlib.ExitStack()
-        cls.world.cluster.undeploy_all()
-
-    @classmethod
-    def tearDownClass(cls):
-        cls.agents.close()
-        cls.comfy.post("/free", {"free_memory": True})  # drops the MODEL that DistorchTestPaced has changed
-        cls.world.cluster.undeploy_all()
+        flags = ("--force-fp32", "--cache-classic", "--preview-method", "latent2rgb")
+        cls.pc = PC(cls.world, cls.__name__, flags, has_other_packs=True)
+        cls.addClassCleanup(cls.pc.stop)
 
     def setUp(self):
-        self.clear_journal()
-        self.log_start = self.comfy.process.log.stat().st_size
-        self.addCleanup(self.release)
-        self.addCleanup(self.comfy.post, "/queue", {"clear": True})
+        self.comfy.post("/distorch/retry", {})
+        self.pc.set_switch(True)
+        # Only a queue starts a child for a workflow that the second GPU has run before.
+        self.image(self.queue(self.six()[: 1 if self.children() else 3])[-1])
+        self.wait_until_warm()
+        super().setUp()
 
-    def prompt(
-        self,
-        seed,
-        tag=None,
-        text=TEXT,
-        is_local=False,
-        latent=None,
-        lora=None,
-        dtype="f32",
-        is_paced=True,
-        file=MODEL,
-        **loader,
-    ):
-        """Returns a prompt that saves an image. A new tag keeps ComfyUI's cache from answering it."""
-        if loader.get("model") == UNET:
-            return self.recorded_prompt(seed, is_paced)
-        g = Graph()
-        model = g.add(self.world.loader, model=file, dtype=dtype, virtual_vram_gb=0.0, allocation="", **loader)
-        clip = g.add("DistorchTestLoadEncoder") if is_local else None
-        if lora:
-            model = g.add("LoraLoaderModelOnly", model=model, lora_name=lora, strength_model=1.0)
-        g.tag = tag or f"p{next(NUMBERS)}"
-        model = g.add("DistorchTestPaced", model=model, tag=g.tag, milliseconds=MILLISECONDS * is_paced)
-        words = g.add("CLIPTextEncode", clip=clip, text=text) if is_local else g.add("DistorchDemoText", prompt=text)
-        start = (
-            g.add("LoadLatent", latent=latent)
-            if latent
-            else g.add("EmptySD3LatentImage", width=SIDE, height=SIDE, batch_size=1)
+    def tearDown(self):
+        self.assertNotIn(
+            "ComfyUI computes the workflow with", self.log(), "cold or held prompts have returned a workflow"
         )
-        g.sampler = g.add(
-            "KSampler", model=model, positive=g.add("FluxGuidance", conditioning=words, guidance=3.5), negative=words,
-            latent_image=start, seed=seed, steps=STEPS, cfg=1.0, sampler_name="euler_ancestral", scheduler="simple",
-            denoise=0.5 if latent else 1.0)
-        if is_local:
-            image = g.add(
-                "VAEDecode", samples=g.sampler, vae=g.add("VAELoader", vae_name="random_qwen_image.safetensors")
-            )
-        else:
-            image = g.add("DistorchDemoPicture", samples=g.sampler, enlarge=1)
-        g.output = g.add("SaveImage", images=image, filename_prefix=f"ahead/{g.tag}")[0]
-        g.latent = g.save(g.sampler, g.tag) if self.saves_latents else None
-        g.recipe = {
-            "seed": seed,
-            "text": text,
-            "is_local": is_local,
-            "latent": latent,
-            "lora": lora,
-            "dtype": dtype,
-            "file": file,
-        }
-        return g
 
-    def recorded_prompt(self, seed, is_paced):
-        g = Graph()
-        g.tag, g.recipe = f"p{next(NUMBERS)}", {"seed": seed, "model": UNET}
-        model = g.add(self.world.loader, model=UNET, dtype="f32", virtual_vram_gb=0.0, allocation="", record_apart=True)
-        model = g.add("DistorchTestPaced", model=model, tag=g.tag, milliseconds=MILLISECONDS * is_paced)
-        positive, negative = (g.add("DistorchTestFamilyText", family="unet", seed=text, extra="") for text in (1, 2))
-        g.sampler = g.add(
-            "KSampler", model=model, positive=positive, negative=negative, latent_image=[positive[0], 1], seed=seed,
-            steps=STEPS, cfg=7.0, sampler_name="euler_ancestral", scheduler="karras", denoise=1.0)
-        g.output = g.save(g.sampler, g.tag)
-        return g
+    def count_samplings(self, tag):
+        """Returns how many sampling loops of a prompt ComfyUI has run."""
+        return self.journal("start", "comfyui").count(tag)
 
-    def queue(self, prompts, **extra):
-        runs = [self.comfy.queue(g, **extra) for g in prompts]
-        for g, run in zip(prompts, runs):
-            run.graph = g
-        return runs
-
-    def queue_behind_held(self, prompts):
-        """Queues prompts behind one like them, which stays in its last step until release."""
-        first = self.prompt(**{**prompts[0].recipe, "seed": 99})
-        (self.input / f"hold-{first.tag}").touch()
-        return self.queue([first, *prompts])
-
-    def serve_one(self, prompts):
-        """Returns the run of a prompt that was sampled ahead, and deletes the others.
-
-        A single queued prompt would get a job only if the other PC seemed about as fast as this one.
-        """
-        _, *runs = self.queue_behind_held(prompts)
-        chosen = self.wait_for_results()[0]["id"]
-        self.comfy.post("/queue", {"delete": [run.id for run in runs if run.id != chosen]})
+    def assert_like_comfyui(self, runs, recipes=None):
+        """Both GPUs are equal, so each prompt has ComfyUI's own latent and pixels."""
         self.release()
-        return next(run for run in runs if run.id == chosen)
+        latents = [self.latent(run) for run in runs]
+        self.assertNotIn("Traceback", self.log().replace("!!!\nTraceback", "").partition("the paced node raises")[0])
+        for run, latent, alone in zip(runs, latents, self.run_alone(recipes or [run.graph.recipe for run in runs])):
+            self.assertTrue(torch.equal(latent, self.latent(alone)))
+            self.assertEqual(self.image(run)[0], self.image(alone)[0])
 
-    def release(self):
-        for file in self.input.glob("hold-*"):
-            file.unlink()
-
-    def clear_journal(self):
-        self.journal_start = time.monotonic()
-
-    def read_journal(self):
-        """Returns the lines of all processes in the order of their times."""
-        lines = []
-        for file in (self.comfy.base / "temp").glob("**/journal"):
-            with contextlib.suppress(FileNotFoundError):  # its child has ended
-                lines += [
-                    line.split()
-                    for line in file.read_text(encoding="utf-8").splitlines(keepends=True)
-                    if line.endswith("\n")
-                ]
-        return sorted((line for line in lines if float(line[4]) > self.journal_start), key=lambda line: float(line[4]))
-
-    def journal(self, event, process):
-        return [line[1] for line in self.read_journal() if (line[0], line[2]) == (event, process)]
-
-    def wait_for_child(self, event, count=1):
-        """Returns the tags of the prompts that have reached an event in a child."""
-        wait_for(
-            f"{count} prompts to {event} in a child", WAIT_SECONDS, lambda: len(self.journal(event, "child")) >= count
-        )
-        return self.journal(event, "child")
-
-    def status(self):
-        return self.comfy.get("/distorch/sidebar")["lookahead"]
+    def wait_for_note(self, text):
+        self.wait_for_status(f"the note {text!r}", lambda status: text in status["note"])
 
     def last_queue(self):
         """Returns the sidebar's finished queue. ComfyUI reports a prompt's success before the pack has counted it."""
         wait_for("the end of the queue", WAIT_SECONDS, lambda: not any(self.comfy.get("/queue").values()))
         return self.comfy.get("/distorch/sidebar")["last_queue"]
 
-    def wait_for_results(self, count=1):
-        """Returns the sidebar's entries of the prompts whose results are complete."""
-
-        def find():
-            done = [entry for entry in self.status()["prompts"] if entry["state"] == "done"]
-            return done if len(done) >= count else None
-
-        return wait_for(f"the results of {count} prompts", WAIT_SECONDS, find, 0.2)
-
-    def wait_for_machines(self, count):
-        """Returns the PCs that work on queued prompts."""
-
-        def find():
-            found = {entry["machine"] for entry in self.status()["prompts"][1:]} - {""}
-            return found if len(found) >= count else None
-
-        try:
-            return wait_for(f"jobs on {count} PCs", WAIT_SECONDS, find, 0.2)
-        except TimeoutError as e:
-            plans = [self.world.cluster.status(d["name"])["plan"] for d in self.world.cluster.deployments()]
-            forecasts = [(stage["node"], stage["compute_seconds"]) for plan in plans for stage in plan["stages"]]
-            raise TimeoutError(f"{e}, with the forecasts {forecasts}, {self.describe_state()}") from None
-
-    def wait_for_ready_children(self, count):
-        """A child imports ComfyUI at a low CPU priority, which takes a minute on a busy machine."""
-        try:
-            wait_for(
-                f"{count} children to start", CHILD_START_SECONDS, lambda: self.count_ready_children() >= count, 0.2
-            )
-        except TimeoutError as e:
-            raise TimeoutError(f"{e}, with {self.describe_state()}") from None
-
-    def count_ready_children(self):
-        log = self.comfy.process.log.read_bytes()
-        return sum(f"process {child.pid} is ready".encode() in log for child in self.children())
-
-    def describe_state(self):
-        return (
-            f"{self.count_ready_children()} of {len(self.children())} children ready, "
-            f"and the sidebar's status {self.status()}"
-        )
-
     def find_child(self, tag):
         return psutil.Process(next(int(line[3]) for line in self.read_journal() if line[:3] == ["start", tag, "child"]))
 
-    def log(self):
-        return self.comfy.process.log.read_bytes()[self.log_start :].decode(errors="replace")
+    def serve(self, habit=None, count=2):
+        """Returns the runs of a queue, and those that were sampled ahead before their turn."""
+        runs = self.queue_behind_held(self.six(habit=habit))
+        done = {entry["id"] for entry in self.wait_for_results(count)}
+        return runs, [run for run in runs if run.id in done]
 
-    def children(self):
-        return process_tree.list_children(self.comfy.process.popen.pid)
-
-    def image(self, run):
-        self.comfy.finish(run)
-        self.assertEqual(run.status, "success", run.error)
-        if "latents" in run.outputs[run.graph.output]:
-            return run.latent(self.comfy, run.graph.output).numpy().tobytes(), {}
-        (saved,) = run.outputs[run.graph.output]["images"]
-        with Image.open(self.comfy.base / "output" / saved["subfolder"] / saved["filename"]) as image:
-            return image.tobytes(), image.info
-
-    def assert_right_images(self, runs):
-        """Compares each image with that of the same prompt queued alone."""
+    def test_a_unchanged_queue(self):
+        runs, ahead = self.serve()
         self.release()
-        images = [self.image(run)[0] for run in runs]
-        self.assertNotIn("Traceback", self.log().replace("!!!\nTraceback", "").partition("the paced node raises")[0])
-        for run, image in zip(runs, images):
-            key = json.dumps(run.graph.recipe)
-            if key not in self.expected:
-                self.expected[key] = self.image(*self.queue([self.prompt(**run.graph.recipe, is_paced=False)]))[0]
-            self.assertEqual(image, self.expected[key], run.graph.recipe)
-        self.assertEqual(len(set(images)), len({json.dumps(run.graph.recipe) for run in runs}))
+        self.image(runs[-1])
+        self.assertEqual([self.is_served(run) for run in (runs[0], *ahead)], [False] + [True] * len(ahead))
+        for run in runs:
+            g, history = run.graph, self.comfy.get(f"/history/{self.comfy.finish(run).id}")[run.id]
+            for found in (history["prompt"][2], json.loads(self.image(run)[1]["prompt"])):
+                self.assertEqual(
+                    {n: (v["class_type"], v["inputs"]) for n, v in found.items()},
+                    {n: tuple(v.values()) for n, v in g.items()},
+                )
+            self.assertLessEqual(
+                {*run.first("execution_cached")[2]["nodes"], *(e[2]["node"] for e in run.all("executing"))}, {*g, None}
+            )
+            if not self.is_served(run):
+                self.assertIn(
+                    g.loader[0], run.first("execution_cached")[2]["nodes"], "ComfyUI has loaded its model again"
+                )
+        self.assertIn(ahead[1].graph.loader[0], ahead[1].first("execution_cached")[2]["nodes"])
+        self.assertNotIn("not sampled ahead whole", self.log())
+        self.assertEqual([self.count_samplings(run.graph.tag) for run in ahead], [0] * len(ahead))
+        (repeated,) = self.queue([self.prompt(**ahead[0].graph.recipe)], extra_data={"distorch_run_on": SECOND_GPU})
+        self.assertEqual(self.image(repeated)[0], self.image(ahead[0])[0])
+        self.assertTrue(torch.equal(self.latent(repeated), self.latent(ahead[0])))
+        self.assert_like_comfyui(runs)
 
-    def six(self, **options):
-        return [self.prompt(seed, **options) for seed in range(6)]
+    def test_a_measured_gain(self):
+        start = time.monotonic()
+        runs, ahead = self.serve()
+        self.release()
+        served, queue = sum(map(self.is_served, runs)), self.last_queue()
+        self.assertEqual(queue["shares"], {"This PC": len(runs) - served, SECOND_GPU: served})
+        self.assertRegex(queue["headline"], rf"^{len(runs)} prompts took .* ComfyUI alone$")
+        paced = STEPS * MILLISECONDS / 1000
+        self.assertTrue((len(runs) - served) * paced <= queue["seconds"] <= time.monotonic() - start, queue)
+        self.assertGreaterEqual(queue["rows"][1]["time"], len(runs) * paced)
+        self.assertRegex(ahead[0].last_text, f"(?m)^{SERVED}$")
+        self.assertTrue((self.comfy.base / "user" / "distorch-times.json").exists())
 
+        def run_there(**changes):
+            g = self.prompt(1, habit=lambda _, inputs: inputs.update(changes))
+            run = self.comfy.finish(*self.queue([g], extra_data={"distorch_run_on": SECOND_GPU}))
+            self.assertRegex(run.last_text, rf"(?m)^Made on {SECOND_GPU} in [\d.]+ m?s$")
+            return self.comfy.get("/distorch/sidebar")["image"]["headline"]
 
-class QueueAheadUnsupported(Base):
-    def test_comfyui_computes_the_queue(self):
-        self.assert_right_images(self.queue(self.six()))
-        self.assertEqual(self.children(), [])
-        self.assertIn("update ComfyUI", self.status()["obstacle"])
+        self.assertRegex(run_there(), r"^Sampling took [\d.]+ m?s, .* ComfyUI alone$")
+        self.assertNotIn("ComfyUI alone", run_there(steps=STEPS + 1))
 
+    def test_b_packs_were_imported_without_side_effects(self):
+        self.assertEqual((self.comfy.base / "installs").read_text(), "x")
+        self.assertEqual((self.comfy.base / "user" / "wrapper.log").read_text(), "imported\n")
+        (failed,) = self.status()["packs"]["failed"]
+        self.assertRegex(failed, "^installer tried to start the program")
+        runs = self.queue_behind_held(
+            self.six(habit=lambda g, inputs: inputs.update(seed=g.add("InstalledSeed", seed=inputs["seed"])))
+        )
+        self.wait_for_note("(InstalledSeed) belongs to installer")
+        self.assert_like_comfyui(runs)
 
-class QueueAhead(Base):
-    def setUp(self):
-        super().setUp()
-        if not self.has_replicas(1):
-            self.load_replicas(1)
-
-    def has_replicas(self, count):
-        return any(len(self.world.cluster.plan_nodes(d["name"])) > count for d in self.world.cluster.deployments())
-
-    def load_replicas(self, count, **options):
-        """Loads replicas, and has ComfyUI measure their steps."""
-        long, usual = ([self.prompt(seed, **options) for seed in range(32)] for _ in range(2))
-        for g in long:
-            g[g.sampler[0]]["inputs"]["steps"] = LONG_STEPS
-        for prompts, wait in ((long, self.wait_for_machines), (usual, self.wait_for_results)):
-            first, *_ = self.queue_behind_held(prompts)
-            self.wait_for_ready_children(count)
-            wait(count)
-            # For a few seconds, ComfyUI may still list the replicas of an earlier plan.
-            self.world.cluster.wait_until(f"{count} replicas", lambda: self.has_replicas(count))
-            self.comfy.post("/queue", {"clear": True})
-            self.release()
-            self.image(first)
-        self.clear_journal()
-
-    def test_a_queue_is_as_without(self):
+    def test_a_served_prompt_has_comfyuis_messages(self):
         runs = self.queue_behind_held(self.six())
         done = self.wait_for_results(2)
-        self.assertEqual({entry["label"] for entry in done}, {TEXT})
-        self.assertNotIn(self.status()["prompts"][0]["machine"], {"", *(entry["machine"] for entry in done)})
+        self.assertEqual({(entry["label"], entry["machine"]) for entry in done}, {(TEXT, SECOND_GPU)})
         (child,) = self.children()
         self.assertEqual(child.net_connections(), [])
-        self.assertNotIn(self.world.line, "".join(child.environ().values()))
+        self.assertNotIn("distorch1.", "".join(child.environ().values()))
         self.assertEqual([f.path for f in child.open_files() if f.path.startswith(str(self.comfy.base / "user"))], [])
-        self.assert_right_images(runs)
+        self.release()
+        self.image(runs[-1])
         ids = [run.id for run in runs]
         self.assertEqual([id for id in self.comfy.get("/history") if id in ids], ids)
         ahead = [run for run in runs if run.id in {entry["id"] for entry in done}]
         for run in ahead:
             g, sampler = run.graph, run.graph.sampler[0]
             self.assertNotIn(g.tag, self.journal("start", "comfyui"))
-            self.assertEqual(len(list((self.comfy.base / "output" / "ahead").glob(f"{g.tag}_*"))), 1)
-            self.assertEqual([e[2]["node"] for e in run.all("executed") if e[2]["output"]], [g.output])
+            self.assertEqual(len(list((self.output / "ahead").glob(f"{g.tag}_*"))), 1)
+            self.assertCountEqual([e[2]["node"] for e in run.all("executed") if e[2]["output"]], [g.output, g.latent])
             self.assertIn(sampler, [e[2]["node"] for e in run.all("executing")])
             self.assertNotIn(sampler, run.first("execution_cached")[2]["nodes"])
             self.assertEqual([(e[2]["node"], e[2]["value"]) for e in run.all("progress")][-1], (sampler, STEPS))
             self.assertEqual(run.previews[-1][1][:2], b"\xff\xd8")
-            self.assertIn(done[0]["machine"], run.last_text)
+            self.assertTrue(self.is_served(run))
             saved, usual = (json.loads(self.image(r)[1]["prompt"]) for r in (run, runs[0]))
             self.assertEqual({n: v["inputs"] for n, v in saved.items()}, {n: v["inputs"] for n, v in g.items()})
             self.assertEqual(*({n: v.get("is_changed") for n, v in found.items()} for found in (saved, usual)))
 
-    def test_b_local_encoder_and_vae(self):
-        self.image(*self.queue([self.prompt(0, is_local=True)]))
-        model = self.prompt(98, is_local=True)
-        (self.input / f"hold-{model.tag}").touch()
-        first, *runs = self.queue([model, *(self.prompt(1, text=text, is_local=True) for text in TEXTS)])
-        wait_for("the held step", WAIT_SECONDS, lambda: model.tag in self.journal("start", "comfyui"))
-        (self.input / f"hold-{runs[0].graph.tag}").touch()
-        (self.input / f"hold-{model.tag}").unlink()
-        self.wait_for_child("start")
+    def test_c_unknown_nodes_switch_and_detailer(self):
+        def habit(g, inputs):
+            model = g.add(
+                "HabitLoraStack",
+                model=inputs["model"],
+                clip=g.add("DistorchTestLoadEncoder"),
+                strength=inputs["seed"] % 7 / 10,
+            )
+            disabled = g.add("HabitForbidden", seed=inputs["seed"])
+            seed = g.add(
+                "ComfySwitchNode", switch=False, on_false=g.add("HabitSeed", seed=inputs["seed"]), on_true=disabled
+            )
+            first = g.add("KSampler", **{**inputs, "model": model, "seed": seed})
+            return g.add("HabitDetailer", model=model, text=inputs["positive"], latent=first, log="")
+
+        runs, ahead = self.serve(habit)
+        self.assert_like_comfyui(runs)
+        for run in ahead:
+            self.assertEqual((self.is_served(run), self.count_samplings(run.graph.tag)), (True, 0))
+            self.assertIn({"text": [str(run.graph.recipe["seed"])]}, run.outputs.values())
+
+    def test_c_pipe_with_a_seed(self):
+        def habit(g, inputs):
+            for is_first in (True, False):
+                latent = inputs["latent_image"] if is_first else g.add("KSampler", **inputs)
+                pipe, _ = g.add(
+                    "HabitContext", model=inputs["model"], latent=latent, seed=g.add("HabitSeed", seed=inputs["seed"])
+                )
+                inputs.update(model=[pipe, 0], latent_image=[pipe, 1], seed=[pipe, 2], denoise=1.0 if is_first else 0.5)
+
+        runs, ahead = self.serve(habit)
+        self.assert_like_comfyui(runs)
+        self.assertEqual({(self.is_served(run), self.count_samplings(run.graph.tag)) for run in ahead}, {(True, 0)})
+
+    def test_c_pickled_controlnet(self):
+        models = self.comfy.base / "models"
+        unet, controlnet = models / "diffusion_models" / "controlled.safetensors", models / "controlnet" / "tile.pth"
+        controlnet.parent.mkdir(exist_ok=True)
+        g = Graph()
+        g.add("WriteSmallUNet", unet=str(unet), controlnet=str(controlnet))
+        self.comfy.run(g)
+
+        def habit(g, inputs, strength=1.0):
+            model = g.add("UNETLoader", unet_name=unet.name, weight_dtype="default")
+            text = g.add("DistorchTestFamilyText", family="unet", seed=1, extra="")
+            controlled = g.add(
+                "ControlNetApply", conditioning=text,
+                control_net=g.add("ControlNetLoader", control_net_name=controlnet.name),
+                image=g.add("EmptyImage", width=128, height=128, batch_size=1, color=255), strength=strength,
+            )  # fmt: skip
+            model = g.add("DistorchTestPaced", model=model, tag=f"unet-{g.tag}", milliseconds=5 * MILLISECONDS)
+            changes = {
+                "model": model,
+                "positive": controlled,
+                "negative": text,
+                "latent_image": [text[0], 1],
+                "steps": 4,
+            }
+            g.controlled = g.save(g.add("KSampler", **{**inputs, **changes}), f"unet-{g.tag}")
+
+        self.image(*self.queue([self.prompt(0, habit=habit)]))
+        self.wait_until_warm()
+        runs, (served, *_) = self.serve(habit, count=1)
         self.release()
         self.image(runs[-1])
-        self.assertEqual(self.journal("load", "child") + self.journal("encode", "child"), [])
-        encoded = self.journal("encode", "comfyui")
-        self.assertEqual(sorted(encoded), sorted(text.replace(" ", "-") for text in (TEXT, *TEXTS)))
-        self.assert_right_images([first, *runs])
+        self.assertIn(f"unet-{served.graph.tag}", self.journal("local", "child"))
+        self.assertEqual(self.count_samplings(f"unet-{served.graph.tag}"), 0)
+        alone = self.run_alone(
+            [served.graph.recipe, {**served.graph.recipe, "habit": lambda g, inputs: habit(g, inputs, 0.0)}]
+        )
+        found, expected, uncontrolled = (
+            self.comfy.finish(run).latent(self.comfy, run.graph.controlled) for run in (served, *alone)
+        )
+        self.assertEqual([torch.equal(expected, latent) for latent in (found, uncontrolled)], [True, False])
 
-    def test_c_deleted_and_moved(self):
+    def test_d_later_node_with_a_side_effect_stays_in_comfyui(self):
+        log = f"{self.make_folder()}/log"
+
+        def habit(g, inputs):
+            return g.add(
+                "HabitDetailer",
+                model=inputs["model"],
+                text=inputs["positive"],
+                latent=g.add("KSampler", **inputs),
+                log=log,
+            )
+
+        runs, ahead = self.serve(habit)
+        self.wait_for_note("(HabitDetailer)")
+        self.release()
+        self.image(runs[-1])
+        self.assertRegex(self.log(), r"\(HabitDetailer\).* tried to write")
+        self.assertEqual((self.output / log).read_text(), "detailed\n" * len(runs))
+        for run in ahead:
+            self.assertEqual(self.count_samplings(run.graph.tag), 1, "ComfyUI runs only the detailer")
+            self.assertIn(run.graph.tag, self.journal("local", "comfyui"))
+
+    def test_e_counting_node(self):
+        def make_habit():
+            counter = f"counter{next(NUMBERS)}"
+            return lambda g, inputs: inputs.update(
+                model=g.add("HabitCountedModel", model=inputs["model"], seed=inputs["seed"], counter=counter)
+            )
+
+        runs, _ = self.serve(make_habit())
+        self.release()
+        self.image(runs[-1])
+        self.assertIn("(HabitCountedModel)", self.status()["note"])
+        again = make_habit()
+        self.assert_like_comfyui(runs, [{**run.graph.recipe, "habit": again} for run in runs])
+
+    def test_e_unseeded_node(self):
+        runs, _ = self.serve(lambda g, inputs: inputs.update(seed=g.add("HabitUnseeded", seed=inputs["seed"])))
+        self.release()
+        drawn = [
+            output["drawn"][0]
+            for run in runs
+            for output in self.comfy.finish(run).outputs.values()
+            if "drawn" in output
+        ]
+        self.assertFalse(any(map(self.is_served, runs)))
+        self.assert_like_comfyui(runs, [{"seed": seed} for seed in drawn])
+
+    def test_e_node_that_reads_earlier_images(self):
+        start = len(os.listdir(self.output / "ahead"))
+        runs, _ = self.serve(
+            lambda g, inputs: inputs.update(seed=g.add("HabitCountImages", seed=inputs["seed"], folder="ahead"))
+        )
+        self.assert_like_comfyui(runs, [{"seed": start + i} for i in range(len(runs))])
+
+    def test_e_other_noise_levels_in_the_child(self):
+        def habit(g, inputs):
+            sigmas = g.add("BasicScheduler", model=inputs["model"], scheduler="simple", steps=STEPS, denoise=1.0)
+            return g.add(
+                "SamplerCustomAdvanced", noise=g.add("RandomNoise", noise_seed=inputs["seed"]),
+                latent_image=inputs["latent_image"],
+                guider=g.add("BasicGuider", model=inputs["model"], conditioning=inputs["positive"]),
+                sampler=g.add("KSamplerSelect", sampler_name="euler"), sigmas=g.add("HabitLateChange", sigmas=sigmas),
+            )  # fmt: skip
+
+        runs, (first, *_) = self.serve(habit)
+        self.release()
+        self.image(runs[-1])
+        self.assertIn(first.graph.tag, self.journal("local", "comfyui"))
+        self.assertIn("(SamplerCustomAdvanced), which had other inputs", self.log())
+        self.assertFalse(any(map(self.is_served, runs)))
+        self.assert_like_comfyui(runs)
+
+    def test_f_native_write(self):
+        folder = self.make_folder()
+        runs = self.queue_behind_held(
+            self.six(
+                habit=lambda g, inputs: inputs.update(
+                    seed=g.add("HabitNativeWrite", seed=inputs["seed"], folder=folder)
+                )
+            )
+        )
+        self.wait_for_note("(HabitNativeWrite) fails in the child process")
+        self.assertIn("(HabitNativeWrite) failed", self.log())
+        self.release()
+        self.image(runs[-1])
+        written = [torch.load(self.output / folder / f"{i}.pt") for i in range(len(os.listdir(self.output / folder)))]
+        self.assertEqual(written, [run.graph.recipe["seed"] for run in runs])
+        self.assert_like_comfyui(runs)
+
+    def test_f_web_service(self):
+        calls = []
+
+        class Service(http.server.BaseHTTPRequestHandler):
+            def do_GET(self):
+                calls.append(int(self.path[1:]))
+                self.send_response_only(204)
+                self.end_headers()
+
+        service = self.enterContext(http.server.HTTPServer(("127.0.0.1", 0), Service))
+        threading.Thread(target=service.serve_forever, daemon=True).start()
+        self.addCleanup(service.shutdown)
+        url = f"http://127.0.0.1:{service.server_port}"
+        runs = self.queue_behind_held(
+            self.six(habit=lambda g, inputs: inputs.update(seed=g.add("HabitWebService", seed=inputs["seed"], url=url)))
+        )
+        self.wait_for_note("(HabitWebService) fails in the child process")
+        self.assertIn("(HabitWebService) tried to", self.log())
+        self.release()
+        self.image(runs[-1])
+        self.assertEqual(calls, [run.graph.recipe["seed"] for run in runs])
+        self.assert_like_comfyui(runs)
+
+    def test_f_forbidden_node(self):
+        children = self.children()
+        runs = self.queue_behind_held(
+            self.six(habit=lambda g, inputs: inputs.update(seed=g.add("HabitForbidden", seed=inputs["seed"])))
+        )
+        self.wait_for_note("(HabitForbidden) sets DISTORCH_LOOKAHEAD to False")
+        self.assert_like_comfyui(runs)
+        self.assertEqual(self.children(), children)
+
+    def test_g_unchanged_first_sampler_is_sent(self):
+        tag = f"first{next(NUMBERS)}"
+
+        def habit(g, inputs):
+            model = g.add(
+                "HabitKeyedById", model=g.add("DistorchTestPaced", model=g.loader, tag=tag, milliseconds=MILLISECONDS)
+            )
+            inputs.update(latent_image=g.add("KSampler", **{**inputs, "model": model, "seed": 7}), denoise=0.5)
+
+        runs, ahead = self.serve(habit)
+        self.release()
+        self.image(runs[-1])
+        self.assertEqual([self.journal("start", process).count(tag) for process in ("comfyui", "child")], [1, 0])
+        self.assertTrue(all(map(self.is_served, ahead)))
+        self.assert_like_comfyui(runs)
+
+    def test_g_served_image_is_not_sampled_again(self):
+        """The user changes only a later node, after a failure in it."""
+
+        def with_later_node(g, strength):
+            changed = copy.deepcopy(g)
+            changed.original = g
+            changed.add("PreviewImage", images=changed.add("HabitFailing", image=g.decode, strength=strength))
+            return changed
+
+        served = self.serve_one([with_later_node(g, -1) for g in self.six()])
+        g = served.graph.original
+        self.assertEqual((self.is_served(served), served.status), (True, "error"))
+        (again,) = self.queue([with_later_node(g, 1)])
+        self.image(again)
+        self.assertIn(g.sampler[0], again.first("execution_cached")[2]["nodes"])
+
+    def test_g_model_of_a_served_sampler_is_connected_later(self):
+        def habit(g, inputs):
+            g.inputs = inputs
+            return g.add(
+                "HabitPassingSampler",
+                model=inputs["model"],
+                text=inputs["positive"],
+                latent=inputs["latent_image"],
+                seed=inputs["seed"],
+            )
+
+        served = self.serve_one(self.six(habit=habit))
+        self.assertTrue(self.is_served(served))
+        g = copy.deepcopy(served.graph)
+        g.latent = g.save(g.add("KSampler", **{**g.inputs, "model": [g.sampler[0], 1]}), f"{g.tag}-second")
+        self.assertTrue(
+            torch.equal(self.latent(*self.queue([g])), self.latent(*self.run_alone([{"seed": g.recipe["seed"]}])))
+        )
+        self.assertIn("ComfyUI repeats HabitPassingSampler", self.log())
+
+    def prepare_next(self, seed):
+        g = self.prompt(seed)
+        self.assertEqual(self.comfy.post("/distorch/next", {"prompt": g}), {"accepted": True})
+        return g
+
+    def test_h_next_image(self):
+        self.assertEqual(self.comfy.post("/distorch/next", {"prompt": self.prompt(1)}), {"accepted": False})
+        self.comfy.post("/settings", {"distorch.prepareNext": True})
+        self.addCleanup(self.comfy.post, "/settings", {"distorch.prepareNext": False})
+        (self.input / "hold-child").touch()
+        edited = self.prepare_next(1)
+        self.assertEqual(self.wait_for_child("start"), [edited.tag])
+        files, g = sorted(self.output.rglob("*")), self.prepare_next(2)
+        self.assertEqual(self.wait_for_child("start", 2), [edited.tag, g.tag])
+        self.release()
+        self.assertTrue(self.wait_for_results()[0]["is_next"])
+        self.assertEqual((sorted(self.output.rglob("*")), self.journal("local", "child")), (files, [g.tag]))
+        (run,) = self.queue([g])
+        self.assertTrue(self.is_served(run))
+        self.image(*self.queue([g]))  # ComfyUI's cache has it
+        self.assertEqual(self.count_samplings(g.tag), 0)
+
+        (self.input / "hold-child").touch()
+        guess = self.prepare_next(3)
+        self.wait_for_child("start", 3)
+        runs = self.queue_behind_held(self.six())
+        self.assertIn(self.wait_for_child("start", 4)[3], [run.graph.tag for run in runs], "real work goes first")
+        self.assertNotIn(guess.tag, self.journal("local", "child"))
+        self.comfy.post("/distorch/next", {})
+        self.assert_like_comfyui([run, *runs])
+
+    def test_i_page(self):
+        settings = {
+            "url": f"http://127.0.0.1:{self.comfy.port}",
+            "prompt": self.prompt(1),
+            "gpu": SECOND_GPU,
+            "out": os.environ.get("PAGE_SCREENSHOTS", str(self.world.folder)),
+        }
+        self.comfy.post("/settings", {SWITCH: False})
+        self.addCleanup(self.comfy.post, "/settings", {"distorch.prepareNext": False})
+        script = pathlib.Path(__file__).with_suffix(".mjs")
+        done = subprocess.run(
+            ["node", script], input=json.dumps(settings), text=True, capture_output=True, timeout=600, check=False
+        )
+        self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
+        self.assertIn(f"sampled ahead on {SECOND_GPU}", self.log())
+        self.assertGreater(self.last_queue()["prompts"], 1)
+
+    def test_j_deleted_and_moved(self):
         (self.input / "hold-child").touch()
         runs = self.queue_behind_held([*self.six(), *self.six()])
         (tag,) = self.wait_for_child("start")
@@ -351,114 +494,45 @@ class QueueAhead(Base):
         moved = next(run for run in runs if run.id == id)
         (front,) = self.queue([moved.graph], front=True)
         self.comfy.delete(moved)
-        self.assert_right_images([front, *(run for run in runs if run not in (deleted, moved))])
-        self.assertNotIn(front.graph.tag, self.journal("start", "comfyui"))
-        self.assertEqual(list((self.comfy.base / "output" / "ahead").glob(f"{tag}_*")), [])
+        self.release()
+        self.image(front)
+        sampled = self.count_samplings(front.graph.tag)
+        self.assert_like_comfyui([front, *(run for run in runs if run not in (deleted, moved))])
+        self.assertEqual(sampled, 0)
+        self.assertEqual(list((self.output / "ahead").glob(f"{tag}_*")), [])
 
-    def test_d_replaced_input_file(self):
+    def test_j_replaced_input_file(self):
         def write(seed):
             latent = torch.randn(1, 16, SIDE // 8, SIDE // 8, generator=torch.Generator().manual_seed(seed))
             save_file(
                 {"latent_tensor": latent, "latent_format_version_0": torch.tensor([])}, self.input / "start.latent"
             )
 
+        def habit(g, inputs):
+            inputs.update(latent_image=g.add("LoadLatent", latent="start.latent"), denoise=0.5)
+
         write(1)
-        runs = self.queue_behind_held(self.six(latent="start.latent"))
+        runs = self.queue_behind_held(self.six(habit=habit))
         self.wait_for_results()
         write(2)
-        self.assert_right_images(runs[1:])
-        self.assertIn("differed from its job", self.log())
+        self.assert_like_comfyui(runs[1:])
+        self.assertIn("sampled again", self.log())
 
-    def test_e_replaced_lora(self):
-        folder = self.comfy.base / "models" / "loras"
-        (folder / "ahead.safetensors").write_bytes((folder / "kohya.safetensors").read_bytes())
-        prompts = self.six(lora="ahead.safetensors")
-        runs = self.queue_behind_held(prompts)
-        self.wait_for_results()
-        (folder / "ahead.safetensors").write_bytes((folder / "peft.safetensors").read_bytes())
-        self.comfy.post("/free", {"free_memory": True})  # ComfyUI reads the file again only after this
-        self.assert_right_images(runs[1:])
-
-    def test_e_replaced_model(self):
-        """The change is outside the parts of the file that its id covers."""
-        folder = self.world.folder / "models"
-        weights = load_file(folder / MODEL)
-        weights = {name: 1.01 * t for name, t in weights.items()}
-        save_file(weights, folder / REPLACED_MODEL)
-        self.addCleanup((folder / REPLACED_MODEL).unlink)
-        self.addCleanup(self.world.cluster.undeploy_all)
-        self.load_replicas(1, file=REPLACED_MODEL)
-        first, *runs = self.queue_behind_held(self.six(file=REPLACED_MODEL))
-        self.wait_for_results(2)
-        weights["single_blocks.1.linear2.weight"][-1] += 1
-        save_file(weights, folder / "new.part")
-        (folder / "new.part").replace(folder / REPLACED_MODEL)
-        self.assert_right_images(runs)
-        self.assertIn("was replaced after it was sampled ahead", self.log())
-
-    def test_f_node_raises(self):
+    def test_j_node_raises(self):
         failing = [self.prompt(seed, f"p{next(NUMBERS)}-raises") for seed in range(3)]
         runs = self.queue_behind_held([*failing, *self.six()])
         self.wait_for_results()
-        self.assertTrue(self.journal("end", "child")[0].endswith("raises"))
-        self.assert_right_images([runs[0], *runs[4:]])
+        self.assertTrue(self.journal("local", "child")[0].endswith("raises"))
+        self.assert_like_comfyui([runs[0], *runs[4:]])
         for run in map(self.comfy.finish, runs[1:4]):
             self.assertEqual((run.error["node_id"], run.error["exception_type"]), (run.graph.sampler[0], "ValueError"))
 
-    def test_g_interrupt_ends_one_prompt(self):
+    def test_j_interrupt_ends_one_prompt(self):
         runs = self.queue_behind_held(self.six())
         done = {entry["id"] for entry in self.wait_for_results()}
         self.comfy.interrupt()
         self.assertEqual(self.comfy.finish(runs[0]).status, "interrupted")
-        self.assert_right_images(runs[1:])
-        self.assertEqual(
-            {run.graph.tag for run in runs if run.id in done} & set(self.journal("start", "comfyui")), set()
-        )
-
-    def test_h_unlisted_node_and_shown_text(self):
-        prompts = self.six()
-        for g in prompts:
-            shown = g.add("PreviewAny", source=g.add("PrimitiveString", value=TEXT))
-            g["3"] = {"class_type": "DistorchTestWords", "inputs": {"text": shown}}
-        runs = self.queue_behind_held(prompts)
-        done = {entry["id"] for entry in self.wait_for_results(2)}
-        self.assert_right_images(runs)
-        for run in (run for run in runs if run.id in done):
-            self.assertIn(run.graph.tag, self.journal("replay", "comfyui"))
-            self.assertIn({"text": [TEXT]}, run.outputs.values())
-
-    def test_h_patch_of_an_earlier_prompt_applies_to_replayed_steps(self):
-        def patch(factor):
-            g = Graph()
-            g.add("DistorchTestPatchSampler", factor=factor)
-            return g
-
-        self.addCleanup(self.comfy.run, patch(1.0))
-        self.addCleanup(self.release)
-        self.addCleanup(self.expected.clear)
-        self.expected.clear()
-        runs = self.queue_behind_held(self.six())
-        done = {entry["id"] for entry in self.wait_for_results()}
-        self.queue([patch(0.5)], front=True)
-        self.assert_right_images(runs[1:])
-        self.assertLessEqual({run.graph.tag for run in runs if run.id in done}, set(self.journal("replay", "comfyui")))
-
-    def test_i_alternating_models(self):
-        runs = self.queue([self.prompt(seed, dtype=dtype) for seed in range(2) for dtype in ("f32", "bf16")])
-        self.assert_right_images(runs)
-        self.assertEqual(self.journal("start", "child"), [])
-
-    def test_i_alternating_loaded_models(self):
-        folder = self.world.folder / "models"
-        save_file({name: 1.02 * t for name, t in load_file(folder / MODEL).items()}, folder / SECOND_MODEL)
-        self.addCleanup((folder / SECOND_MODEL).unlink)
-        self.addCleanup(self.world.cluster.undeploy_all)
-        self.load_replicas(1, file=SECOND_MODEL)
-        runs = self.queue_behind_held(
-            [self.prompt(seed, file=file) for seed in range(4) for file in (MODEL, SECOND_MODEL)]
-        )
-        done = {entry["id"] for entry in self.wait_for_results(2)}
-        self.assert_right_images(runs)
+        self.assert_like_comfyui(runs[1:])
         self.assertEqual(
             {run.graph.tag for run in runs if run.id in done} & set(self.journal("start", "comfyui")), set()
         )
@@ -468,18 +542,8 @@ class QueueAhead(Base):
         self.wait_for_results(3)
         self.assertLessEqual(len(self.status()["prompts"]), 33)
         self.comfy.post("/queue", {"delete": [run.id for run in runs[7:]]})
-        self.assert_right_images(runs[:7])
+        self.assert_like_comfyui(runs[:7])
         self.assertEqual(self.status()["prompts"], [])
-
-    def test_k_comfyui_stays_on_its_pc(self):
-        (self.input / "hold-child").touch()
-        runs = self.queue_behind_held([self.prompt(seed % 6) for seed in range(12)])
-        self.wait_for_child("start")
-        home = self.status()["prompts"][0]["machine"]
-        (self.input / f"hold-{runs[0].graph.tag}").unlink()
-        lines = (self.comfy.finish(run).last_text for run in runs[1:])
-        self.assertIn(f"Made on {home} in", next(line for line in lines if "before its turn" not in line))
-        self.assert_right_images(runs)
 
     def test_k_hung_child(self):
         (self.input / "hold-child").touch()
@@ -487,39 +551,10 @@ class QueueAhead(Base):
         tag = self.wait_for_child("start")[0]
         child = self.find_child(tag)
         child.suspend()
-        self.assert_right_images(runs)
-        self.assertIn(tag, self.journal("end", "comfyui"))
+        self.assert_like_comfyui(runs)
+        self.assertIn(tag, self.journal("local", "comfyui"))
         with contextlib.suppress(psutil.NoSuchProcess):  # ComfyUI kills it if it ignores the cancellation for long
             child.resume()
-
-    def test_l_pc_returns_during_the_queue(self):
-        cluster, prompts = self.world.cluster, [self.prompt(seed) for seed in range(32)]
-        for g in prompts:
-            g[g.sampler[0]]["inputs"]["steps"] = LONG_STEPS
-        first, *_ = self.queue_behind_held(prompts)
-        (name,), children = self.wait_for_machines(1), self.children()
-        cluster.stop_agent(name)
-        wait_for(
-            "the job to fail",
-            WAIT_SECONDS,
-            lambda: not any(entry["machine"] for entry in self.status()["prompts"][1:]),
-            0.2,
-        )
-        cluster.reset_agent(name, "1GB")
-        self.assertEqual((self.wait_for_machines(1), self.children()), ({name}, children))
-        self.comfy.post("/queue", {"clear": True})
-        self.assert_right_images([first])
-
-    def test_l_three_pcs_and_one_is_lost(self):
-        cluster = self.world.cluster
-        cluster.agent("spare", "1GB")
-        self.load_replicas(2)
-        (self.input / "hold-child").touch()
-        runs = self.queue_behind_held([*self.six(), *self.six()])
-        self.wait_for_child("start", 2)
-        self.assertIn("spare", self.wait_for_machines(2))
-        cluster.agents.pop("spare").kill()
-        self.assert_right_images(runs)
 
     def test_m_killed_child(self):
         (self.input / "hold-child").touch()
@@ -527,68 +562,13 @@ class QueueAhead(Base):
         tag = self.wait_for_child("start")[0]
         child = self.find_child(tag)
         child.kill()
-        self.assert_right_images(runs)
-        self.assertIn(tag, self.journal("end", "comfyui"))
+        self.assert_like_comfyui(runs)
+        self.assertIn(tag, self.journal("local", "comfyui"))
         self.assertIn("the child process crashes", self.log())
 
     def test_n_setting_turns_it_off(self):
         self.comfy.post("/settings", {"distorch.sampleAhead": False})
         self.addCleanup(self.comfy.post, "/settings", {"distorch.sampleAhead": True})
-        self.assert_right_images(self.queue(self.six()[:3]))
+        self.assert_like_comfyui(self.queue(self.six()[:3]))
         self.assertEqual(self.journal("start", "child"), [])
         wait_for("the child to end", WAIT_SECONDS, lambda: not self.children())
-
-    def add_torch_agent(self, name):
-        if name not in self.world.cluster.agents:
-            self.agents.enter_context(patches.torch_agent(self.world.cluster, name))
-
-    def deploy_on_reset_agent(self):
-        """Places the model on a native agent that has just started."""
-        cluster = self.world.cluster
-        cluster.undeploy_all()
-        for name in PINS:
-            cluster.reset_agent(name, "1GB")
-        cluster.command("cordon", "torch")
-        try:
-            self.image(*self.queue([self.prompt(0, is_paced=False)]))
-        finally:
-            cluster.command("uncordon", "torch")
-
-    def test_o_other_numerics_class(self):
-        self.add_torch_agent("torch")
-        self.deploy_on_reset_agent()
-        self.saves_latents = True
-        self.load_replicas(2)
-        (self.input / "hold-child").touch()
-        runs = self.queue_behind_held([self.prompt(seed) for seed in range(12)])
-        self.wait_for_child("start", 2)
-        (self.input / "hold-child").unlink()
-        self.wait_for_results(4)
-        self.release()
-        for run in runs:
-            self.image(run)
-        other_gpus = "|".join(map(re.escape, re.findall(r"\(numerics class .*set run_on to (\S+)", self.log())))
-        named = {run.id: re.search(f"Made on ({other_gpus}) in .*before its turn", "".join(run.texts)) for run in runs}
-        self.assert_right_images([run for run in runs if not named[run.id]])
-        other = next(run for run in runs if named[run.id])
-        repeated = self.prompt(other.graph.recipe["seed"], is_paced=False, run_on=named[other.id][1])
-        usual = self.prompt(other.graph.recipe["seed"], is_paced=False)
-        latents = [self.latent(run) for run in (other, *self.queue([usual, repeated]))]
-        self.assertEqual([torch.equal(latents[0], latent) for latent in latents[1:]], [False, True])
-
-    def latent(self, run):
-        return self.comfy.finish(run).latent(self.comfy, run.graph.latent)
-
-    def test_p_recorded_model(self):
-        for name in ("torch", "torch2"):
-            self.add_torch_agent(name)
-        g = Graph()
-        g.add("DistorchTestFamilyFile", model=g.add("DistorchTestFamily", family="unet"))
-        self.comfy.run(g)
-        self.load_replicas(1, model=UNET)
-        runs = self.queue_behind_held(self.six(model=UNET))
-        done = {entry["id"] for entry in self.wait_for_results(2)}
-        self.assert_right_images(runs)
-        self.assertEqual(
-            {run.graph.tag for run in runs if run.id in done} & set(self.journal("start", "comfyui")), set()
-        )

@@ -1,13 +1,13 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Compares random prompts that another PC computes with ComfyUI alone, and starts only what that needs.
+"""Compares random prompts that another PC's agent computes as a split model with ComfyUI alone.
 
 `make test-comfyui` runs a few seeds as the check ServedPrompts. For more, run this file with ComfyUI's Python:
 served_seeds.py --comfyui DIR --distorch FILE --seeds 1-300
 
 With --suite node-outputs, it compares sequences of edited prompts on a second GPU, as the check NodeOutputs does.
---suite guest has a guest child compute prompts on the CPU.
+--suite guest has a guest child compute prompts on the CPU, as the check GuestPrompts does.
 --suite real-packs runs the workflows of the third-party packs in the folder --packs.
 --suite essentials runs the switch's part of make test-comfyui-update.
 --suite devices runs workflows that choose the second GPU for a VAE or an encoder, as the check ChosenDevices does.

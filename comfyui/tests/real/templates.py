@@ -5,6 +5,7 @@
 
 import json
 import pathlib
+import re
 import subprocess
 import sys
 import unittest
@@ -13,8 +14,7 @@ import environment
 from report import row
 from world import HERE, World
 
-MIN_SHARE = 0.95
-MIN_ADOPTED_SHARE = 0.9
+MIN_PERCENT = 95
 
 
 class Templates(unittest.TestCase):
@@ -26,19 +26,10 @@ class Templates(unittest.TestCase):
         object_info.write_text(json.dumps(self.world.comfy.get("/object_info")), encoding="utf-8")
         command = [sys.executable, HERE / "coverage_of_workflows.py", self.world.checkout, object_info, folder]
         printed = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
-        *_, adopted_count, adopted_share, count, share = printed.splitlines()
-        row(
-            f"runs of templates with every sampler ahead ({count})",
-            f"{float(share):.1%}",
-            f"≥ {MIN_SHARE:.0%}",
-            float(share) >= MIN_SHARE,
-        )
-        adopted = float(share) * float(adopted_share)
-        row(
-            f"runs of templates without a replay ({adopted_count})",
-            f"{adopted:.1%}",
-            f"≥ {MIN_ADOPTED_SHARE:.0%}",
-            adopted >= MIN_ADOPTED_SHARE,
-        )
-        self.assertGreaterEqual(float(share), MIN_SHARE, printed)
-        self.assertGreaterEqual(adopted, MIN_ADOPTED_SHARE, printed)
+        shares = re.findall(r"(?m)^share (\S+) templates gain: (\d+ of \d+) \(([\d.]+)%\)$", printed)
+        self.assertTrue(shares, printed)
+        for pc, count, percent in shares:
+            with self.subTest(pc):
+                title = f"runs of templates with every sampler ahead, {pc} ({count})"
+                row(title, f"{percent}%", f"≥ {MIN_PERCENT}%", float(percent) >= MIN_PERCENT)
+                self.assertGreaterEqual(float(percent), MIN_PERCENT, printed)

@@ -1,7 +1,10 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Check with my workflow, and Save a report. The agents a and b count as ComfyUI's PC."""
+"""Check with my workflow, and Save a report. The other PC has no worker, so its agent computes.
+
+The agents a and b count as ComfyUI's PC.
+"""
 
 import json
 import os
@@ -12,10 +15,10 @@ import urllib.error
 import other_pcs
 import torch
 from graph import Graph
+from held_prompts import TEXT, WAIT_SECONDS
 from other_pcs import ATTIC
 from PIL import Image
 from processes import wait_for
-from queue_ahead import TEXT, WAIT_SECONDS, Base
 from safetensors.torch import load_file, save_file
 from world import MODEL, PINS
 
@@ -24,12 +27,6 @@ ROUTE = "/distorch/workflow-check"
 
 class WorkflowCheck(other_pcs.Household):
     cache_flags = ()
-
-    def setUp(self):
-        Base.setUp(self)
-        # A check needs no child process.
-        self.comfy.post("/settings", {other_pcs.SWITCH: True, "distorch.sampleAhead": False})
-        wait_for("the offer", WAIT_SECONDS, lambda: self.status()["other_pcs"], 0.2)
 
     def start(self, g, allowed=None):
         allowed = self.comfy.post(f"{ROUTE}/plan", {"prompt": g})["unknown_classes"] if allowed is None else allowed
@@ -111,7 +108,7 @@ class WorkflowCheck(other_pcs.Household):
         for body, reason in (
             ([], "API format"),
             ({"prompt": {}}, "empty or has errors"),
-            ({"prompt": Base.prompt(self, 1)}, "Move loaders back"),
+            ({"prompt": self.make_cluster_prompt(1)}, "Move loaders back"),
         ):
             with self.assertRaises(urllib.error.HTTPError) as caught:
                 self.comfy.post(f"{ROUTE}/plan", body)

@@ -24,6 +24,10 @@ import (
 const (
 	distinctImages = 7  // the prompts' seeds repeat after so many
 	minQueued      = 20 // prompts, so that every fault meets a queue
+	clientName     = "comfyui"
+	modelFile      = "demo.safetensors"
+	// slowSteps is a node pack that makes a prompt last long enough to be sampled ahead, and leaves the CPU mostly idle.
+	slowSteps = "comfyui/tests/real/household/slow_steps.py"
 )
 
 // comfyUI is the real ComfyUI on den.
@@ -37,24 +41,44 @@ type comfyUI struct {
 	references [distinctImages][]byte
 }
 
-// start starts ComfyUI, and makes the reference images.
-func (c *comfyUI) start(ctx context.Context, den *pc, checkout string) error {
-	c.den, c.base = den, filepath.Join(den.dir, "comfyui")
-	line, err := den.run(ctx, den.binary, "token", "create", "--client", "comfyui")
+// installComfyUI writes the base directory of den's ComfyUI, with the node packs and the model.
+func installComfyUI(den *pc) (*comfyUI, error) {
+	c := &comfyUI{den: den, base: filepath.Join(den.dir, "comfyui")}
+	root, err := os.Getwd()
 	if err != nil {
-		return err
+		return nil, err
 	}
-	pack, err := filepath.Abs("comfyui")
-	if err = errors.Join(err, cluster.PrepareComfyUIBase(c.base, map[string]string{"custom_nodes/distorch": pack})); err != nil {
-		return err
+	if c.template, err = os.ReadFile("comfyui/example_workflows/api/distorch_demo.json"); err != nil {
+		return nil, err
 	}
-	if c.template, err = os.ReadFile(pack + "/example_workflows/api/distorch_demo.json"); err != nil {
+	if err := os.MkdirAll(filepath.Join(c.base, "models/diffusion_models"), 0o700); err != nil {
+		return nil, err
+	}
+	return c, cluster.PrepareComfyUIBase(c.base, map[string]string{
+		"custom_nodes/distorch":                filepath.Join(root, "comfyui"),
+		"custom_nodes/slow_steps.py":           filepath.Join(root, slowSteps),
+		"models/diffusion_models/" + modelFile: filepath.Join(root, "demo", modelFile),
+	})
+}
+
+// describeGuests returns the variables with which an agent starts guests from this ComfyUI.
+func (c *comfyUI) describeGuests() ([]string, error) {
+	program := filepath.Join(c.base, "custom_nodes/distorch/lookahead/child/program.py")
+	command, err := json.Marshal([]string{c.den.python, program, "--guest", filepath.Join(c.base, "user/distorch-guest.json")})
+	return []string{"DISTORCH_AGENT_DIRECT_JOBS_COMMAND=" + string(command), "DISTORCH_AGENT_DIRECT_JOBS_CLIENTS=" + clientName}, err
+}
+
+// start starts ComfyUI, and makes the reference images before it uses other GPUs.
+func (c *comfyUI) start(ctx context.Context, checkout string) error {
+	den := c.den
+	line, err := den.run(ctx, den.binary, "token", "create", "--client", clientName)
+	if err != nil {
 		return err
 	}
 	python := den.prepare(context.WithoutCancel(ctx), den.python)
 	python.Env = append(python.Env, "DISTORCH_CONNECTION="+strings.TrimSpace(line))
 	c.process, err = cluster.LaunchComfyUI(cluster.ComfyUIConfig{
-		Python: python, Checkout: checkout, Base: c.base, Host: den.host, Port: "8188", Log: c.base + ".log",
+		Python: python, Checkout: checkout, Base: c.base, Host: den.host, Port: "8188", Log: c.base + ".log", HasGPU: true,
 		Flags: []string{"--disable-metadata", "--cache-classic", "--database-url", "sqlite:///:memory:"},
 	})
 	if err != nil {
@@ -68,8 +92,18 @@ func (c *comfyUI) start(ctx context.Context, den *pc, checkout string) error {
 	if err := await(starting, "ComfyUI", time.Second, func() error { return c.fillQueue(starting, distinctImages) }); err != nil {
 		return err
 	}
-	_, err = c.checkResults(ctx)
+	if _, err := c.checkResults(ctx); err != nil {
+		return err
+	}
+	settings := `{"distorch.useOtherPCs": true, "distorch.shareSingleImages": false}`
+	_, err = den.request(ctx, "POST", c.process.URL+"/api/settings", []byte(settings))
 	return err
+}
+
+// countServed returns the number of prompts that attic has sampled.
+func (c *comfyUI) countServed() (int, error) {
+	log, err := os.ReadFile(c.base + ".log")
+	return bytes.Count(log, []byte("this prompt was sampled ahead on attic")), err
 }
 
 func (c *comfyUI) call(ctx context.Context, method, path string, body []byte, answer any) error {
@@ -99,16 +133,18 @@ func (c *comfyUI) fillQueue(ctx context.Context, length int) error {
 	return err
 }
 
-// queuePrompt queues the demo. White space after the text defeats the caches, and does not change the image.
+// queuePrompt queues the demo with ComfyUI's own loader. White space after the text defeats the caches, and does not
+// change the image.
 func (c *comfyUI) queuePrompt(ctx context.Context) error {
-	var nodes map[string]struct {
+	type node struct {
 		Class  string         `json:"class_type"`
 		Inputs map[string]any `json:"inputs"`
 	}
+	var nodes map[string]node
 	if err := json.Unmarshal(c.template, &nodes); err != nil {
 		return err
 	}
-	nodes["1"].Inputs["dtype"] = "f32"
+	nodes["1"] = node{"UNETLoader", map[string]any{"unet_name": modelFile, "weight_dtype": "default"}}
 	nodes["2"].Inputs["prompt"] = "large red circle on blue" + strings.NewReplacer("0", " ", "1", "\t").Replace(strconv.FormatInt(int64(len(c.ids)), 2))
 	nodes["5"].Inputs["width"], nodes["5"].Inputs["height"], nodes["7"].Inputs["enlarge"] = 32, 32, 1
 	nodes["6"].Inputs["seed"], nodes["6"].Inputs["steps"] = len(c.ids)%distinctImages, 3

@@ -128,11 +128,10 @@ func (h *household) playGame(ctx context.Context, _ *rand.Rand) error {
 		return err
 	}
 	h.figures.add("GPU free after a game starts", time.Since(begin))
-	h.figures.add("GPU free after its last step beside a game (target 5 s)", min(time.Since(begin), time.Since(h.attic.readLastWork())))
 	return errors.Join(h.checkAtticIdles(ctx), h.attic.setGPU(ctx, "busy_percent=0", "power_percent=10", "held_mib=0"))
 }
 
-// pause pauses attic, and sometimes den too, which leaves the queue waiting.
+// pause pauses attic, and sometimes den too.
 func (h *household) pause(ctx context.Context, random *rand.Rand) error {
 	begin := time.Now()
 	if _, err := h.attic.run(ctx, h.binary, "pause"); err != nil {
@@ -160,20 +159,23 @@ func (h *household) pause(ctx context.Context, random *rand.Rand) error {
 }
 
 func (h *household) awaitFreeGPU(ctx context.Context) error {
-	return await(ctx, "attic's GPU to be free", time.Second/10, func() error {
-		used, err := h.attic.readGPUBytes()
-		if err == nil && used > h.emptyBytes {
-			return fmt.Errorf("it holds %d bytes, and held %d without a model", used, h.emptyBytes)
-		}
-		return err
-	})
+	return await(ctx, "attic's GPU to be free", time.Second/10, h.checkFreeGPU)
 }
 
-// checkAtticIdles checks that the queue advances without attic.
-func (h *household) checkAtticIdles(ctx context.Context) error {
-	begin := time.Now()
-	if err := h.comfy.awaitPrompts(ctx, 4); err != nil || h.attic.readLastWork().Before(begin) {
-		return err
+func (h *household) checkFreeGPU() error {
+	used, err := h.attic.readGPUBytes()
+	if err == nil && used > h.emptyBytes {
+		return fmt.Errorf("attic's GPU holds %d bytes, and held %d without a model", used, h.emptyBytes)
 	}
-	return errors.New("attic has computed during its pause")
+	return err
+}
+
+// checkAtticIdles checks that the queue advances, and that attic's GPU is still free after each prompt.
+func (h *household) checkAtticIdles(ctx context.Context) error {
+	for range maxSampledAhead {
+		if err := errors.Join(h.comfy.awaitPrompts(ctx, 1), h.checkFreeGPU()); err != nil {
+			return err
+		}
+	}
+	return nil
 }

@@ -16,7 +16,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 	"syscall"
@@ -26,13 +25,19 @@ import (
 	"github.com/distorch/distorch/test/support/cluster"
 )
 
-const standIn = "agent/engine/torch/torchtest/pc.py"
+const (
+	standIn = "agent/engine/torch/torchtest/pc.py"
+	// gpuLibraries in PYTHONPATH puts ComfyUI and its workers on the stand-in's GPU.
+	gpuLibraries = "comfyui/tests/real/one_pc/libraries"
+	// maxSampledAhead exceeds the number of finished jobs that wait for their turn, because both GPUs are equally fast.
+	maxSampledAhead = 4
+)
 
 // pc is one machine with its distorch process.
 type pc struct {
 	name, dir, binary, python string
 	host                      *netns.Host
-	args                      []string // of every start
+	args, env                 []string // of every start
 	process                   *cluster.Process
 }
 
@@ -46,6 +51,7 @@ func (p *pc) prepare(ctx context.Context, program string, args ...string) *exec.
 		"DISTORCH_DATA_DIR=" + p.dir + "/data", "DISTORCH_AGENT_TORCH_PYTHON=" + p.gpuDir() + "/bin/python",
 		"DISTORCH_AGENT_TORCH_EXCLUDE_KERNELS=all", "DISTORCH_KEEP_AWAKE=false", cluster.FixedRates,
 	}
+	cmd.Env = append(cmd.Env, p.env...)
 	return cmd
 }
 
@@ -104,7 +110,7 @@ func (p *pc) setGPU(ctx context.Context, settings ...string) error {
 	return err
 }
 
-// readGPUBytes returns the memory that the PC's running workers hold on its GPU.
+// readGPUBytes returns the memory that the PC's running processes hold on its GPU.
 func (p *pc) readGPUBytes() (total int64, err error) {
 	files, err := filepath.Glob(filepath.Join(p.gpuDir(), "usage-*.json"))
 	for _, file := range files {
@@ -120,16 +126,7 @@ func (p *pc) readGPUBytes() (total int64, err error) {
 	return total, err
 }
 
-// readLastWork returns when the GPU last ran a program, or the zero time.
-func (p *pc) readLastWork() time.Time {
-	info, err := os.Stat(filepath.Join(p.gpuDir(), "worked-0"))
-	if err != nil {
-		return time.Time{}
-	}
-	return info.ModTime()
-}
-
-// household is den, which runs ComfyUI and `distorch up`, and attic, which runs an agent.
+// household is den, which runs ComfyUI and `distorch up`, and attic, which runs an agent and a guest.
 type household struct {
 	options
 	network    *netns.Network
@@ -144,15 +141,28 @@ func (h *household) start(ctx context.Context) (err error) {
 	if h.network, err = netns.New(netns.Options{Hosts: 2}); err != nil {
 		return err
 	}
+	libraries, err := filepath.Abs(gpuLibraries)
+	if err != nil {
+		return err
+	}
 	limits := []string{"--threads", "1", "--memory", "1GB", "--device", "cpu off"}
 	h.den, h.attic = &pc{name: "den", args: []string{"up"}}, &pc{name: "attic", args: append([]string{"agent", "--name", "attic"}, limits...)}
 	for i, p := range []*pc{h.den, h.attic} {
 		p.dir, p.binary, p.python, p.host = filepath.Join(h.dir, p.name), h.binary, h.python, h.network.Hosts()[i]
-		// The speed makes a prompt last long enough to be sampled ahead, and leaves the CPU mostly idle.
-		if _, err := p.run(ctx, h.python, standIn, "create", p.gpuDir(), "windows", "rtx3060", "own_percent=99", "mflops=300"); err != nil {
+		if _, err := p.run(ctx, h.python, standIn, "create", p.gpuDir(), "windows", "rtx3060"); err != nil {
 			return err
 		}
+		p.env = []string{"SIMULATED_GPU=" + p.gpuDir(), "PYTHONPATH=" + libraries}
 	}
+	if h.comfy, err = installComfyUI(h.den); err != nil {
+		return err
+	}
+	guests, err := h.comfy.describeGuests()
+	if err != nil {
+		return err
+	}
+	h.den.args = append(h.den.args, "--models", filepath.Join(h.comfy.base, "models"))
+	h.attic.env = append(h.attic.env, guests...)
 	if err := h.den.start(ctx, append([]string{"--name", "den", "--address", h.den.host.Addr().String()}, limits...)...); err != nil {
 		return err
 	}
@@ -166,8 +176,7 @@ func (h *household) start(ctx context.Context) (err error) {
 	if h.emptyBytes, err = h.attic.readGPUBytes(); err != nil {
 		return err
 	}
-	h.comfy = &comfyUI{}
-	return h.comfy.start(ctx, h.den, h.comfyUI)
+	return h.comfy.start(ctx, h.comfyUI)
 }
 
 // stop ends all processes. It fails if one has ended by itself.
@@ -207,27 +216,21 @@ func (h *household) awaitTogether(ctx context.Context) error {
 	})
 }
 
-// readAtticComputeTimes returns the lines of the coordinator's metrics with attic's time in forwards.
-func (h *household) readAtticComputeTimes(ctx context.Context) ([]string, error) {
-	metrics, err := h.den.request(ctx, "GET", "http://127.0.0.1:7803/metrics", nil)
-	return regexp.MustCompile(`distorch_(stage|member)_seconds.*node="attic",part="compute".*`).FindAllString(string(metrics), -1), err
-}
-
-// awaitHelp waits until attic has computed a forward, and a prompt finishes after that.
+// awaitHelp waits until attic has sampled another prompt. It first skips the prompts that may have a result from
+// before a fault.
 func (h *household) awaitHelp(ctx context.Context) error {
-	before, err := h.readAtticComputeTimes(ctx)
+	if err := h.comfy.awaitPrompts(ctx, maxSampledAhead); err != nil {
+		return err
+	}
+	before, err := h.comfy.countServed()
 	if err != nil {
 		return err
 	}
-	err = await(ctx, "work on attic", time.Second/2, func() error {
-		now, err := h.readAtticComputeTimes(ctx)
-		if err == nil && !slices.ContainsFunc(now, func(line string) bool { return !slices.Contains(before, line) }) {
-			err = errors.New("it has computed no forward")
+	return await(ctx, "work on attic", time.Second/2, func() error {
+		now, err := h.comfy.countServed()
+		if err == nil && now == before {
+			err = errors.New("it has sampled no prompt")
 		}
 		return errors.Join(err, h.comfy.fillQueue(ctx, minQueued))
 	})
-	if err != nil {
-		return err
-	}
-	return h.comfy.awaitPrompts(ctx, 1)
 }

@@ -24,13 +24,14 @@ const ComfyUIPollInterval = 200 * time.Millisecond
 
 const comfyUIStopTimeout = 10 * time.Second
 
-// ComfyUIConfig describes a real ComfyUI that computes on the CPU and has no API nodes.
+// ComfyUIConfig describes a real ComfyUI that has no API nodes.
 type ComfyUIConfig struct {
 	Python   *exec.Cmd   // the interpreter with its options, environment and working directory
 	Checkout string      // the folder with main.py; a relative path starts at Python.Dir
 	Base     string      // the folder of models, node packs, outputs and settings; empty means Checkout
 	Host     *netns.Host // nil means this machine's own network
 	Port     string
+	HasGPU   bool     // without it, ComfyUI computes on the CPU
 	Flags    []string // further flags of ComfyUI
 	Log      string   // the file to which the output is appended
 }
@@ -58,7 +59,10 @@ func PrepareComfyUIBase(base string, links map[string]string) (err error) {
 // answer: AwaitStart does. The caller must call Stop or Kill.
 func LaunchComfyUI(cfg ComfyUIConfig) (*ComfyUI, error) {
 	cmd := cfg.Python
-	cmd.Args = append(cmd.Args, filepath.Join(cfg.Checkout, "main.py"), "--cpu", "--offline", "--port", cfg.Port)
+	cmd.Args = append(cmd.Args, filepath.Join(cfg.Checkout, "main.py"), "--offline", "--port", cfg.Port)
+	if !cfg.HasGPU {
+		cmd.Args = append(cmd.Args, "--cpu")
+	}
 	if cfg.Base != "" {
 		cmd.Args = append(cmd.Args, "--base-directory", cfg.Base)
 	}

@@ -91,7 +91,7 @@ class Settings:
     process_mib: int = 0  # of that RAM, which ComfyUI or a child uses without weights
     commit_mib: int = 0  # Windows' commit limit for RAM and GPU memory together. 0: there is none.
     weight_scale: int = 1  # Each byte of dynamic VRAM's weights counts as so many. Above 1, they may not fit the GPU.
-    # Each is ROLE-FAULT: child-crash, child-hang, child-no-context or worker-kernel-error.
+    # Each is ROLE-FAULT: child-crash, child-hang, child-no-context, child-kernel-error, child-wrong or child-nan.
     faults: list[str] = field(default_factory=list)
 
     def model(self, gpu: int) -> Model:

@@ -21,6 +21,7 @@ INEXACT = {"exp", "expm1", "log", "log1p", "sin", "cos", "sigmoid"}
 RANDOM = {"randn", "randn_like", "normal_"}  # randn with the argument out becomes normal_.
 LONG_TOKENS = 2048  # Every image and video has more tokens, and every text has fewer.
 KEPT_KEYS = 32
+CHECKED_KEYS = 77  # The built-in check has at least this many, so it misses a fault of a smaller attention.
 MAX_CATCH_UP = 4  # After a delay, at most this many attentions run without waiting.
 
 product_hooks = []  # They get the result of each matrix product, convolution and attention.
@@ -69,6 +70,11 @@ class Kernels:
             value = value[..., kept, :]
             mask = None if mask is None else mask[..., kept]
         result = _multiply(op, query, key, value, mask, *args, **kwargs)
+        if key_count < CHECKED_KEYS:
+            if self._machine.has_fault("wrong"):
+                result.copy_(result.flip(-1))
+            elif self._machine.has_fault("nan"):
+                result.fill_(float("nan"))
         if key_count >= LONG_TOKENS:
             self._wait(len(query) * key_count * self._machine.settings.token_microseconds / 1e6)
         return result

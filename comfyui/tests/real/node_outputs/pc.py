@@ -131,7 +131,7 @@ class Case(unittest.TestCase):
 
     def serve(self, build, seed=1, **extra_data):
         """Runs a workflow on the second GPU, with the models of this test's earlier prompts."""
-        self.pc.comfy.post("/distorch/retry", {})  # Two misses in a row would leave the workflow to the agent.
+        self.pc.comfy.post("/distorch/retry", {})  # Two misses in a row would suspend the workflow's jobs.
         return self.pc.compute_on_second_gpu(self.pc.make(build, self.tag, seed), **extra_data)
 
     def assert_like_fresh(self, result, build, seed=1):

@@ -122,31 +122,6 @@ class RealPacks(Case):
             self.assert_like_fresh(result, wrapper, seed)
         self.assertGreater(count_own_loads(), loads)
 
-    def test_agent_serves_a_queue_with_a_packs_lora_loader_and_detailer(self):
-        def build(g):
-            lora = {"on": True, "lora": "xl_lokr.safetensors", "strength": 0.8}
-            g.load().patch("ModelComputeDtype", dtype="fp32").patch("Power Lora Loader (rgthree)", lora_1=lora)
-            image = g.patch("SlowSteps", seconds=1.0).render()
-            parts = {"image": image, "clip": g.clip, "vae": g.vae, "bbox_detector": g.add("FaceDetector")}
-            return g.add("FaceDetailer", **g.list_settings(**parts), guide_size=64, max_size=64, noise_mask_feather=0)
-
-        self.pc.comfy.post("/settings", {"distorch.directJobs": False})
-        self.addCleanup(self.pc.comfy.post, "/settings", {"distorch.directJobs": True})
-        self.pc.set_switch(True)
-        self.addCleanup(self.pc.set_switch, False)
-        self.pc.compute(self.pc.make(build, self.tag, 9))
-        self.pc.wait("the agent has the models", lambda: self.pc.read_status()["warm_pcs"])
-        prompts = [self.pc.make(build, self.tag, seed) for seed in range(5)]
-        results = [self.pc.read_result(*pair) for pair in zip(prompts, self.pc.run(*prompts))]
-        served = [seed for seed, result in enumerate(results) if result.engine == "agent"]
-        self.assertTrue(served, self.pc.read_status()["records"][-5:])
-        self.assertNotIn("take more of ComfyUI's time", self.pc.comfy.process.log.read_text(errors="replace"))
-        self.pc.set_switch(False)
-        fresh = [self.pc.compute_fresh(build, seed).values for seed in (served[-1], 9)]
-        error, effect = (numpy.abs(results[served[-1]].values - values).mean() for values in fresh)
-        print(f"the agent took {len(served)} of 5 prompts, within {error / effect:.1e} of a seed's effect", end=" ")
-        self.assertLess(error, effect / 10)
-
     def test_pixels_fp8_with_lora(self):
         """ComfyUI rounds the patched weights only after its first forward, so the reference has the same history."""
         served = [self.serve(fp8_with_lora, seed) for seed in range(2)]

@@ -7,21 +7,15 @@ They append lines to the file "journal" in the temporary folder, which is the on
 wait while a file "hold-NAME" exists in ComfyUI's input folder.
 """
 
-import functools
 import os
-import sys
 import time
 
-import comfy.k_diffusion.sampling
 import comfy.model_management
 import folder_paths
 
 import nodes
 
-from . import families
-
 PROCESS = "child" if os.environ.get("DISTORCH_LOOKAHEAD_CHILD") else "comfyui"
-SAMPLER = comfy.k_diffusion.sampling.sample_euler_ancestral
 
 
 def path(name):
@@ -34,15 +28,6 @@ def note(event, tag):
         file.write(f"{event} {tag} {PROCESS} {os.getpid()} {time.monotonic()}\n")
 
 
-@functools.cache
-def watch_requests(package):
-    """Returns a list that grows with each forward of a sampling that goes to the cluster. A replayed one does not."""
-    sent, request = [], sys.modules[f"{package}.remote"].Request
-    run = request._run
-    request._run = lambda self: sent.extend([self.step] * self.of.routing.is_sampling) or run(self)
-    return sent
-
-
 def add_step_function(model, function):
     """Gives the model's samplings no key, as another pack's patch does.
 
@@ -53,7 +38,10 @@ def add_step_function(model, function):
 
 
 class Paced:
-    """Makes computed steps take time without using the CPU. The last step waits for "hold-TAG" and "hold-PROCESS"."""
+    """Makes steps take time without using the CPU. The last step waits for "hold-TAG" and "hold-PROCESS".
+
+    It notes "start", and at its end "local" for a model of this process or "cluster" for a split model.
+    """
 
     RETURN_TYPES, FUNCTION, CATEGORY = ("MODEL",), "patch", "distorch/test"
 
@@ -63,37 +51,28 @@ class Paced:
 
     def patch(self, model, tag, milliseconds):
         is_local = not hasattr(model, "forms")
-        sent = [] if is_local else watch_requests(type(model).__module__.rpartition(".")[0])
 
         def after_step(args):
-            sigmas, is_computed = args["model_options"]["transformer_options"]["sample_sigmas"], is_local or bool(sent)
-            sent.clear()
+            sigmas = args["model_options"]["transformer_options"]["sample_sigmas"]
             if args["sigma"][0] == sigmas[0]:
-                note("start" if is_computed else "replay", tag)
-            if args["sigma"][0] == sigmas[-3 if PROCESS == "child" else -2]:  # a held child lacks its last answer
+                note("start", tag)
+            if args["sigma"][0] == sigmas[-2]:
                 while os.path.exists(path(f"hold-{tag}")) or os.path.exists(path(f"hold-{PROCESS}")):
                     comfy.model_management.throw_exception_if_processing_interrupted()
                     time.sleep(0.02)
-            if args["sigma"][0] == sigmas[-2]:
-                if is_computed:
-                    note("local" if is_local else "end", tag)
+                note("local" if is_local else "cluster", tag)
                 if tag.endswith("raises"):
                     raise ValueError("the paced node raises")
-            time.sleep(is_computed * milliseconds / 1000)
+            time.sleep(milliseconds / 1000)
             return args["denoised"]
 
-        if not is_local:  # on loopback both agents would share each step, and neither would be idle
-            (model.remote or model.forms.deployment).target.wanted.update(split="layers", objective="latency")
         patched = model.clone()
         add_step_function(patched, after_step)
         return (patched,)
 
 
 class SlowHere:
-    """Slows the steps of ComfyUI's own model, as a weak GPU would.
-
-    The cluster's are slower still while "hold-link" exists.
-    """
+    """Slows the steps of ComfyUI's own model, as a weak GPU would."""
 
     RETURN_TYPES, FUNCTION, CATEGORY = ("MODEL",), "patch", "distorch/test"
 
@@ -105,10 +84,6 @@ class SlowHere:
         patched = model.clone()
         if not hasattr(model, "forms"):
             add_step_function(patched, lambda args: time.sleep(0.5) or args["denoised"])
-        else:
-            add_step_function(
-                patched, lambda args: time.sleep(1.0 * os.path.exists(path("hold-link"))) or args["denoised"]
-            )
         return (patched,)
 
 
@@ -150,7 +125,7 @@ class Encoder:
 
 
 class LoadEncoder:
-    """Loads the demo model's words as a text encoder that stays in ComfyUI."""
+    """Loads the demo model's words as a text encoder."""
 
     RETURN_TYPES, FUNCTION, CATEGORY = ("CLIP",), "load", "distorch/test"
 
@@ -163,31 +138,9 @@ class LoadEncoder:
         return (Encoder(),)
 
 
-class PatchSampler:
-    """Patches a sampler for all later prompts, as some packs do. A factor of 1 removes the patch."""
-
-    RETURN_TYPES, FUNCTION, CATEGORY, OUTPUT_NODE = (), "patch", "distorch/test", True
-
-    @classmethod
-    def INPUT_TYPES(cls):
-        return {"required": {"factor": ("FLOAT", {})}}
-
-    def patch(self, factor):
-        def scaled(*args, **kwargs):
-            return SAMPLER(*args, **kwargs) * factor
-
-        comfy.k_diffusion.sampling.sample_euler_ancestral = SAMPLER if factor == 1 else scaled
-        return ()
-
-
-if PROCESS == "child":  # ComfyUI learns these shapes from a node that does not run here
-    unet = families.config("unet").get_model({}, "").diffusion_model
-    families.SHAPES[families.shapes(unet.state_dict())] = "unet"
-
 NODES = {
     "DistorchTestPaced": Paced,
     "DistorchTestSlowHere": SlowHere,
     "DistorchTestLoadEncoder": LoadEncoder,
-    "DistorchTestPatchSampler": PatchSampler,
+    "DistorchTestClusterFault": ClusterFault,
 }
-NODES["DistorchTestClusterFault"] = ClusterFault

@@ -36,7 +36,7 @@ class PC:
     GPUS = ("rtx3060", "rtx3060")
     FLAGS = ("--use-sage-attention",)
 
-    def __init__(self, checkout, distorch, folder):
+    def __init__(self, checkout, distorch, folder, variables=()):
         self._numbers = itertools.count(1)
         self.base = folder / "comfyui"
         models = self.base / "models"
@@ -53,6 +53,7 @@ class PC:
                 "PYTHONPATH": os.pathsep.join(filter(None, [str(HERE / "libraries"), os.environ.get("PYTHONPATH")])),
                 "TRITON_CACHE_DIR": str(folder / "comfyuis-kernels"),
                 "SIMULATED_GPU": str(self.gpus.folder),
+                **dict(variables),
             }
             packs = {"distorch": PACK, **packs}
             flags = ["--cuda-device", "0", "--preview-method", "none", *self.FLAGS]

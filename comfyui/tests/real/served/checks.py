@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The checks of served prompts. They share one ComfyUI, beside the one of the other checks."""
+"""The checks of Run on for a PC without a worker, whose agent computes a split model. They share one ComfyUI."""
 
 import argparse
 import dataclasses
@@ -22,15 +22,13 @@ MIN_EFFECT = 30 * LIMIT  # of a replaced file on the result
 RELOADED = "load this workflow's models again"
 FLUX = Workflow(loras=(("lora", 1.0),), has_embedding=True, has_upscaler=True)
 XL = Workflow("checkpoints/xl", loras=(("lora", 1.0),), has_controlnet=True)
-ADOPTED_WORKFLOWS = (
-    FLUX,
+PATCHED_WORKFLOWS = (
     Workflow(patches=("ModelSamplingFlux", "SkipLayerGuidanceDiT"), sampler="dpmpp_2m_sde", cfg=3.0),
-    XL,
     Workflow("checkpoints/xl", loras=(("lokr", 0.6), ("dora", 1.0)), patches=("FreeU_V2", "RescaleCFG"), cfg=3.0),
     Workflow("checkpoints/xl", patches=("ModelSamplingDiscrete", "PerturbedAttentionGuidance"), sampler="ddim"),
 )
-VISION_WORKFLOWS = (scenarios.build_unclip, scenarios.build_image_to_video)
-WRONG_GUESSES = ("seed", "strength", "guidance", "merge", "noise", "method")  # See packs/guesses.py.
+SAMPLINGS = ("edm", "edm_playground_v2.5")
+WORKFLOWS = (FLUX, XL, *PATCHED_WORKFLOWS, scenarios.build_unclip, scenarios.build_image_to_video)
 
 
 def parse_seeds(text):
@@ -45,19 +43,52 @@ def parse_seeds(text):
     return seeds
 
 
-class ServedPrompts(unittest.TestCase):
+def build_denoised(g, sampling):
+    """Returns the denoised output of a sampler whose model has another latent format."""
+    latent, image = Workflow("checkpoints/xl")(g)
+    old = g[latent[0]]["inputs"]
+    model = g.add(
+        "ModelSamplingContinuousEDM", model=old["model"], sampling=sampling, sigma_max=20.0, sigma_min=0.01
+    )
+    sigmas = g.add("BasicScheduler", model=model, scheduler="normal", steps=2, denoise=1.0)
+    shared = {name: old[name] for name in ("positive", "negative", "latent_image", "cfg")}
+    sampler = g.add("KSamplerSelect", sampler_name="euler")
+    custom = g.add(
+        "SamplerCustom", model=model, add_noise=True, noise_seed=1, sampler=sampler, sigmas=sigmas, **shared
+    )
+    return [custom[0], 1], image
+
+
+def build_with_metadata(g, order):
+    """The sampler's seed is a checksum of the prompt that a pack sees."""
+    workflow = dataclasses.replace(FLUX, noise_seed=lambda g: g.add(f"SeedFromPrompt{order}", tag=g.tag))
+    latent, image = workflow(g)
+    g.shown = g.add(f"ShowMetadata{order}", after=image, model=g.model)[0]
+    return latent, image
+
+
+class Case(unittest.TestCase):
     options: argparse.Namespace  # It has comfyui, distorch, seeds and folder.
 
+    def assert_served(self, result, expected):
+        self.assertTrue(result.is_served, result.log)
+        self.assertLess(result.measure_distance(expected), LIMIT)
+
+    def assert_users_metadata(self, result, alone):
+        self.assert_served(result, alone)
+        metadata = read_metadata(result)
+        self.assertEqual(metadata["prompts"], dict.fromkeys(read_metadata(alone)["prompts"], result.graph))
+        self.assertEqual(metadata["file"], "flux.safetensors")
+        self.assertLessEqual(list_calls(result), list_calls(alone))
+
+
+class ServedPrompts(Case):
     @classmethod
     def setUpClass(cls):
         folder = cls.options.folder / "served"
         folder.mkdir()
         cls.home = Household(cls.options.comfyui, cls.options.distorch, folder)
         cls.addClassCleanup(cls.home.stop)
-
-    def assert_served(self, result, expected):
-        self.assertTrue(result.is_served, result.log)
-        self.assertLess(result.measure_distance(expected), LIMIT)
 
     def run_scenario(self, scenario):
         """Returns the largest distance of a scenario that the other PC has computed, or None."""
@@ -67,22 +98,18 @@ class ServedPrompts(unittest.TestCase):
         if scenario.replaced:
             home.run_alone(workflow)
             home.replace(scenario.replaced)
-        results = [home.run_on_attic(workflow)]
-        if scenario.is_prepared and results[0].is_served:
-            results.append(home.run_prepared(workflow))
+        result = home.run_on_attic(workflow)
         alone = home.run_alone(workflow)
         if not alone.is_finite:
-            self.assertFalse(any(result.is_finite for result in results), "only ComfyUI's own result is not finite")
+            self.assertFalse(result.is_finite, "only ComfyUI's own result is not finite")
             print(f"seed {scenario.seed}: ComfyUI's own result is not finite")
             return None
-        for result in results:
-            if not result.is_served:
-                self.assertTrue(result.reason, f"it stayed in ComfyUI without a reason:\n{result.log}")
-                print(f"seed {scenario.seed}: {result.reason}")
-            has_used_attic = result.is_served or "continues on ComfyUI's own model" in result.log
-            self.assertLessEqual(result.measure_distance(alone), LIMIT if has_used_attic else 0)
-        is_served = all(result.is_served for result in results)
-        return max(result.measure_distance(alone) for result in results) if is_served else None
+        if not result.is_served:
+            self.assertTrue(result.reason, f"it stayed in ComfyUI without a reason:\n{result.log}")
+            print(f"seed {scenario.seed}: {result.reason}")
+        has_used_attic = result.is_served or "continues on ComfyUI's own model" in result.log
+        self.assertLessEqual(result.measure_distance(alone), LIMIT if has_used_attic else 0)
+        return result.measure_distance(alone) if result.is_served else None
 
     def test_seeds(self):
         """Random workflows give the result of ComfyUI alone, or stay there for a stated reason."""
@@ -110,58 +137,18 @@ class ServedPrompts(unittest.TestCase):
         self.assertEqual(failed, [], "these seeds failed")
         self.assertTrue(is_enough, "too few seeds were served")
 
-    def test_adopted_nodes_use_no_model_in_comfyui(self):
-        for workflow in (*ADOPTED_WORKFLOWS, *VISION_WORKFLOWS):
+    def test_each_kind_of_loader_and_patch(self):
+        for workflow in WORKFLOWS:
             with self.subTest(workflow):
-                repeated = self.home.run_on_attic(workflow)
-                prepared = self.home.run_prepared(workflow)
-                self.assertEqual(prepared.used_models, [], prepared.log)
-                self.assertEqual(prepared.measure_distance(repeated), 0, "Run on must repeat the image")
-                self.assert_served(prepared, self.home.run_alone(workflow))
+                self.assert_served(self.home.run_on_attic(workflow), self.home.run_alone(workflow))
 
     def test_denoised_output_follows_a_patched_latent_format(self):
-        def build(g, sampling):
-            latent, image = Workflow("checkpoints/xl")(g)
-            old = g[latent[0]]["inputs"]
-            model = g.add(
-                "ModelSamplingContinuousEDM", model=old["model"], sampling=sampling, sigma_max=20.0, sigma_min=0.01
-            )
-            sigmas = g.add("BasicScheduler", model=model, scheduler="normal", steps=2, denoise=1.0)
-            shared = {name: old[name] for name in ("positive", "negative", "latent_image", "cfg")}
-            sampler = g.add("KSamplerSelect", sampler_name="euler")
-            custom = g.add(
-                "SamplerCustom", model=model, add_noise=True, noise_seed=1, sampler=sampler, sigmas=sigmas, **shared
-            )
-            return [custom[0], 1], image
-
         self.addCleanup(self.home.empty_cache)  # ComfyUI's model keeps the patch until its next sampling.
         self.home.run_on_attic(XL)
-        for sampling in ("edm", "edm_playground_v2.5"):
+        for sampling in SAMPLINGS:
             with self.subTest(sampling):
-                workflow = functools.partial(build, sampling=sampling)
-                results = [self.home.run_on_attic(workflow), self.home.run_prepared(workflow)]
-                alone = self.home.run_alone(workflow)
-                self.assert_served(results[0], alone)
-                self.assertLess(results[1].measure_distance(alone), LIMIT)  # ComfyUI may refuse this job's result.
-
-    def test_wrong_guess_changes_no_image(self):
-        def build(g, kind):
-            number = g.add("GuessNumber", kind=kind, tag=g.tag)
-            loras = (("lora", [number[0], 1]),)
-            return Workflow("checkpoints/xl", loras=loras, sampler="euler_ancestral", noise_seed=number)(g)
-
-        self.addCleanup(self.home.run_alone, lambda g: build(g, ""))
-        self.home.run_on_attic(lambda g: build(g, ""))
-        guessed = self.home.run_prepared(lambda g: build(g, ""))
-        self.assertEqual(guessed.used_models, [], guessed.log)
-        for kind in WRONG_GUESSES:
-            with self.subTest(kind):
-                result = self.home.run_prepared(lambda g, kind=kind: build(g, kind))
-                self.assertIn("SDXL", result.used_models, result.log)
-                alone = self.home.run_alone(lambda g, kind=kind: build(g, kind))
-                self.assertLess(result.measure_distance(alone), LIMIT)
-                if kind not in ("seed", "strength"):  # There, only the child differs from the first prompt.
-                    self.assertGreater(alone.measure_distance(guessed), MIN_EFFECT)
+                workflow = functools.partial(build_denoised, sampling=sampling)
+                self.assert_served(self.home.run_on_attic(workflow), self.home.run_alone(workflow))
 
     def test_replaced_file_is_loaded_on_both_pcs(self):
         for workflow in (FLUX, XL):
@@ -186,17 +173,6 @@ class ServedPrompts(unittest.TestCase):
         self.home.empty_cache()
         self.assert_served(served, self.home.run_alone(FLUX))
 
-    def test_replaced_file_wastes_one_job(self):
-        for file in ("loras/flux_lora", "diffusion_models/flux"):
-            self.home.run_on_attic(FLUX)
-            first = self.home.run_prepared(FLUX, before_turn=lambda file=file: self.home.replace(file))
-            second = self.home.run_prepared(FLUX)
-            self.home.empty_cache()
-            alone = self.home.run_alone(FLUX)
-            self.assertIn(RELOADED, first.log)
-            self.assertEqual(first.measure_distance(alone), 0)
-            self.assert_served(second, alone)
-
     def test_replaced_file_that_is_incomplete_stays_in_comfyui(self):
         self.home.empty_cache()
         old = self.home.run_alone(FLUX)
@@ -208,27 +184,14 @@ class ServedPrompts(unittest.TestCase):
         self.assertEqual(result.measure_distance(old), 0)
 
     def test_packs_see_the_users_prompt(self):
-        """The sampler's seed is a checksum of what the packs see, so the child must see the same."""
         for order in HOOK_ORDERS:
-
-            def build(g, order=order):
-                workflow = dataclasses.replace(FLUX, noise_seed=lambda g: g.add(f"SeedFromPrompt{order}", tag=g.tag))
-                latent, image = workflow(g)
-                g.shown = g.add(f"ShowMetadata{order}", after=image, model=g.model)[0]
-                return latent, image
-
+            build = functools.partial(build_with_metadata, order=order)
             self.home.empty_cache()
-            first = self.home.run_on_attic(build)
-            prepared = self.home.run_prepared(build)
+            served = self.home.run_on_attic(build)
             self.home.empty_cache()
             alone = self.home.run_alone(build)
-            for result in (first, prepared):
-                self.assert_served(result, alone)
-                metadata = read_metadata(result)
-                self.assertEqual(metadata["prompts"], dict.fromkeys(read_metadata(alone)["prompts"], result.graph))
-                self.assertEqual(metadata["file"], "flux.safetensors")
-                self.assertLessEqual(list_calls(result), list_calls(alone))
-            self.assertEqual(list_calls(first), list_calls(alone))
+            self.assert_users_metadata(served, alone)
+            self.assertEqual(list_calls(served), list_calls(alone))
 
     def test_pack_that_edits_the_prompt(self):
         expected = self.home.run_alone(Workflow(steps=3))

@@ -3,19 +3,14 @@
 
 """Prompts that a guest child computes for a real ComfyUI, on the CPU."""
 
-import argparse
 import dataclasses
-import unittest
+import functools
 
-from .checks import ADOPTED_WORKFLOWS, MIN_EFFECT, VISION_WORKFLOWS, XL
-from .household import LIMIT, PACKS, Household
-
-ONLY_CALLS = "takes only its model calls"
+from .checks import FLUX, MIN_EFFECT, RELOADED, SAMPLINGS, WORKFLOWS, XL, Case, build_denoised, build_with_metadata
+from .household import HOOK_ORDERS, LIMIT, PACKS, Household
 
 
-class GuestPrompts(unittest.TestCase):
-    options: argparse.Namespace  # It has comfyui, distorch and folder.
-
+class GuestPrompts(Case):
     @classmethod
     def setUpClass(cls):
         folder = cls.options.folder / "guest"
@@ -27,34 +22,61 @@ class GuestPrompts(unittest.TestCase):
 
     def serve(self, workflow):
         """Returns the result of a prompt that the guest has computed before its turn."""
-        self.home.run_on_attic(workflow)
+        repeated = self.home.run_on_attic(workflow)
         result = self.home.run_prepared(workflow)
-        self.assertEqual((result.is_served, result.used_models), (True, []), result.log)
-        self.assertEqual(self.home.read_engine(), "comfyui", result.log)
-        self.assertLess(result.measure_distance(self.home.run_alone(workflow)), LIMIT)
+        self.assertEqual((result.used_models, result.engines), ([], {"comfyui"}), result.log)
+        self.assertEqual(result.measure_distance(repeated), 0, "Run on must repeat the image")
+        self.assert_served(result, self.home.run_alone(workflow))
         return result
 
     def test_adopted_nodes_use_no_model_in_comfyui(self):
-        for workflow in (*ADOPTED_WORKFLOWS[1:3], *VISION_WORKFLOWS):
+        for workflow in WORKFLOWS:
             with self.subTest(workflow):
-                self.assertNotIn(ONLY_CALLS, self.serve(workflow).log)
+                self.serve(workflow)
 
-    def test_a_pack_that_only_this_pc_has_runs_around_the_guests_calls(self):
+    def test_denoised_output_follows_a_patched_latent_format(self):
+        self.addCleanup(self.home.empty_cache)  # ComfyUI's model keeps the patch until its next sampling.
+        self.home.run_on_attic(XL)
+        for sampling in SAMPLINGS:
+            with self.subTest(sampling):
+                workflow = functools.partial(build_denoised, sampling=sampling)
+                result = self.home.run_prepared(workflow)  # ComfyUI may refuse this job's result.
+                self.assertLess(result.measure_distance(self.home.run_alone(workflow)), LIMIT)
+
+    def test_packs_see_the_users_prompt(self):
+        """A child on this PC computes the seed for the guest, so it must see the same prompt."""
+        for order in HOOK_ORDERS:
+            build = functools.partial(build_with_metadata, order=order)
+            self.home.empty_cache()
+            self.home.run_on_attic(build)
+            prepared = self.home.run_prepared(build)
+            self.home.empty_cache()
+            self.assert_users_metadata(prepared, self.home.run_alone(build))
+
+    def test_replaced_file_wastes_one_job(self):
+        for file in ("loras/flux_lora", "diffusion_models/flux"):
+            self.home.run_on_attic(FLUX)
+            first = self.home.run_prepared(FLUX, before_turn=lambda file=file: self.home.replace(file))
+            second = self.home.run_prepared(FLUX)
+            self.home.empty_cache()
+            alone = self.home.run_alone(FLUX)
+            self.assertIn(RELOADED, first.log)
+            self.assertEqual(first.measure_distance(alone), 0)
+            self.assert_served(second, alone)
+
+    def test_a_pack_that_only_this_pc_has_keeps_its_effect(self):
+        self.addCleanup(self.home.comfy.post, "/distorch/retry", {})
         self.addCleanup(self.home.comfy.post, "/sampling-wrapper", {"factor": None})
-        self.home.comfy.post("/sampling-wrapper", {"factor": 1.0})
-        served = self.serve(XL)
-        self.assertIn(ONLY_CALLS, served.log)
+        unwrapped = self.serve(XL)
         self.home.comfy.post("/sampling-wrapper", {"factor": 0.5})
-        missed = self.home.run_prepared(XL)
-        self.assertIn("other noise", missed.log)
-        self.assertLess(missed.measure_distance(self.home.run_alone(XL)), LIMIT)
-        self.assertGreater(missed.measure_distance(served), MIN_EFFECT)
+        wrapped = self.home.run_on_attic(XL)
+        self.assertLess(wrapped.measure_distance(self.home.run_alone(XL)), LIMIT)
+        self.assertGreater(wrapped.measure_distance(unwrapped), MIN_EFFECT)
 
     def test_queue(self):
         self.home.comfy.post("/settings", {"distorch.route": "attic"})
         self.addCleanup(self.home.comfy.post, "/settings", {"distorch.route": "automatic"})
         workflows = [dataclasses.replace(XL, noise_seed=seed) for seed in range(4)]
         for workflow, result in zip(workflows, self.home.run_queue(workflows)):
-            self.assertTrue(result.is_served, result.log)
-            self.assertLess(result.measure_distance(self.home.run_alone(workflow)), LIMIT)
-        self.assertEqual(self.home.read_engine(), "comfyui")
+            self.assertEqual(result.engines, {"comfyui"}, result.log)
+            self.assert_served(result, self.home.run_alone(workflow))

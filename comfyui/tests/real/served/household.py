@@ -28,7 +28,7 @@ from world import DEMO, FLAGS, PACK
 PACKS = pathlib.Path(__file__).resolve().with_name("packs")
 HOOK_ORDERS = ("Before", "After")  # ComfyUI imports one metadata pack before distorch, and one after it.
 LIMIT = 1e-4  # relative L2. Rounding in float32 gives about 1e-6.
-WAIT_SECONDS = 300  # the pack's own limit for the start of a child
+WAIT_SECONDS = 300  # the pack's own limit for the start of a worker
 FILE_AGE_SECONDS = 600  # Agents wait for a newer file to be complete.
 LOCAL_REASON = re.compile(r"ComfyUI computes this prompt itself.*|[Aa] prompt (?:continued|was sampled again).*")
 
@@ -39,6 +39,7 @@ class Result:
     graph: Graph
     outputs: dict
     is_served: bool
+    engines: set  # Those of the samplers in the history: "comfyui" for a worker or ComfyUI itself, or "agent".
     log: str  # ComfyUI's, and for Run on the sidebar's note
 
     @property
@@ -48,7 +49,7 @@ class Result:
 
     @property
     def used_models(self):
-        """The classes of the models that ComfyUI has called itself, or has replayed."""
+        """The classes of the models that ComfyUI has called itself, including split models."""
         return re.findall(r"a call uses (\w+)", self.log)
 
     @property
@@ -88,14 +89,7 @@ class Household:
             paths[order] = {"custom_nodes": str(self._folder / order), "is_default": order == "Before"}
         config = self._folder / "paths.yaml"
         config.write_text(json.dumps(paths), encoding="utf-8")
-        # In the repository, the file would count as distorch's code.
-        guesses = shutil.copy(PACKS / "guesses.py", self._folder)
-        packs = {
-            "distorch": PACK,
-            "small_models.py": PACKS / "small_models.py",
-            "guesses.py": guesses,
-            **dict(other_packs),
-        }
+        packs = {"distorch": PACK, "small_models.py": PACKS / "small_models.py", **dict(other_packs)}
         env = {"DISTORCH_CONNECTION": self.cluster.connection("comfyui"), "DISTORCH_LOCAL_NODES": "den"}
         flags = [*FLAGS, "--force-fp32", "--cache-lru", "300", "--preview-method", "none"]
         flags += ["--extra-model-paths-config", config]
@@ -195,7 +189,9 @@ class Household:
         is_served = bool(re.search("Made on attic in", shown)) and "own model" not in shown
         if is_chosen and not is_served:  # A sentence is logged only once in a queue.
             text += self._read_status()["note"]
-        return Result(load_file(self.comfy.base / "output" / str(g.tag)), g, run.outputs, is_served, text)
+        samplers = self.comfy.get(f"/history/{run.id}")[run.id].get("distorch", {}).get("samplers", {})
+        engines = {sampler["engine"] for sampler in samplers.values()}
+        return Result(load_file(self.comfy.base / "output" / str(g.tag)), g, run.outputs, is_served, engines, text)
 
     def run_alone(self, build):
         return self._run(self.make_prompt(build))
@@ -204,7 +200,7 @@ class Household:
         return self._run(self.make_prompt(build), extra_data={"distorch_run_on": "attic"})
 
     def run_prepared(self, build, before_turn=lambda: None):
-        """Runs a prompt after a child has sampled it as the next image. An earlier prompt must have run on attic."""
+        """Runs a prompt after attic's guest has sampled it as the next image. An earlier prompt must have run on attic."""
         g = self.make_prompt(build)
         log_start = self.comfy.process.log.stat().st_size
         self._configure(is_on=True)
@@ -227,9 +223,6 @@ class Household:
             return [self._finish(g, run, log_start) for g, run in zip(prompts, runs)]
         finally:
             self._configure(is_on=False)
-
-    def read_engine(self):
-        return self._read_status()["gpus"][0]["engine"]
 
     def _wait_for_job(self):
         def is_done():

@@ -136,25 +136,7 @@ class LaptopPrompts(unittest.TestCase):
         for build, expected in ((guided, 2), (build_divisible, 16)):
             self.assertIn(f"has made {expected} forwards per step", self.home.run_here(build).log)
 
-    def test_5_jobs_read_remote_files_and_counting_changes_no_key(self):
-        home = self.home
-        workflow = WORKFLOWS[0]
-        home.keep_local(FILES)
-        expected = home.run_here(workflow)
-        for local in (set(FILES) - {LORA}, []):
-            with self.subTest(is_empty=not local):
-                home.keep_local(local)
-                home.empty_cache()
-                home.run_on_attic(workflow)
-                try:
-                    result = home.run_prepared(workflow)
-                finally:
-                    home.comfy.post("/settings", {"distorch.useOtherPCs": True})
-                self.assertTrue(result.is_served, result.log)
-                self.assertLess(result.measure_distance(expected), LIMIT)
-                self.assertEqual(bool(result.used_models), not local)  # An adopted node uses no model.
-
-    def test_6_a_prompt_waits_for_the_pc_after_a_restart(self):
+    def test_5_a_prompt_waits_for_the_pc_after_a_restart(self):
         home = self.home
         home.keep_local([])
         home.cluster.stop_agent("attic")

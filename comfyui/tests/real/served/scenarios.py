@@ -152,7 +152,6 @@ class Scenario:
     workflow: Workflow
     flag: str  # of ComfyUI's command line, or ""
     replaced: str  # the file that is replaced after ComfyUI has loaded it, or ""
-    is_prepared: bool  # A child also samples it ahead.
 
 
 def draw(seed):
@@ -181,5 +180,4 @@ def draw(seed):
     if "fp8" in workflow.weight_dtype + flag and rng.random() < 0.7:  # With a LoRA, it would stay in ComfyUI.
         workflow = dataclasses.replace(workflow, loras=())
     replaced = rng.choice(workflow.list_files()) if rng.random() < 0.1 else ""
-    is_prepared = not flag and rng.random() < 0.12  # A running child cannot learn of a changed flag.
-    return Scenario(seed, workflow, flag, replaced, is_prepared)
+    return Scenario(seed, workflow, flag, replaced)

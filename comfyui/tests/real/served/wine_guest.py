@@ -68,15 +68,16 @@ class WineGuest(unittest.TestCase):
     def test_a_guest_under_wine_serves_a_queue(self):
         folder = self.options.folder / "wine-guest"
         folder.mkdir()
-        home = MixedHousehold(self.options.comfyui, self.options.distorch, folder)
+        # Both PCs must have the same replaced functions. In the repository, the file would count as distorch's code.
+        packs = {"small_models.py": shutil.copy(PACKS / "small_models.py", folder)}
+        home = MixedHousehold(self.options.comfyui, self.options.distorch, folder, packs)
         self.addCleanup(home.stop)
         home.run_on_attic(XL)  # The guest starts, and gets the files.
         home.comfy.post("/settings", {"distorch.route": "attic"})
         workflows = [dataclasses.replace(XL, noise_seed=seed) for seed in range(4)]
         errors = []
         for workflow, result in zip(workflows, home.run_queue(workflows)):
-            self.assertEqual((result.is_served, result.used_models), (True, []), result.log)
+            self.assertEqual((result.is_served, result.used_models, result.engines), (True, [], {"comfyui"}), result.log)
             errors.append(result.measure_distance(home.run_alone(workflow)))
-        self.assertEqual(home.read_engine(), "comfyui")
         self.assertLess(max(errors), LIMIT)
         print(f"the guest has served {len(errors)} prompts, within {max(errors):.1e}", end=" ")

@@ -1,14 +1,14 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: GPL-3.0-or-later
 
-// Turns on Use my other GPUs and Prepare the next image in a real ComfyUI's page. other_pcs.py sends the settings.
+// Turns on Use my other GPUs and Prepare the next image in a real ComfyUI's page. queue_ahead.py sends the settings.
 
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { launch, press } from "../../../test/page/harness/browser.mjs";
 
-const { url, prompt, out } = JSON.parse(readFileSync(0, "utf8"));
+const { url, prompt, gpu, out } = JSON.parse(readFileSync(0, "utf8"));
 
 const browser = await launch();
 try {
@@ -31,15 +31,15 @@ try {
   const card = tab.locator(".distorch-route");
   await card.filter({ hasText: /Next promptRuns on this GPU.*Only for this model: demo/ }).waitFor();
   await page.screenshot({ path: join(out, "other-pcs-offer.png") });
-  const attic = await card.locator("option", { hasText: /^attic/ }).getAttribute("value");
-  await card.getByRole("combobox").selectOption(attic);
-  await card.filter({ hasText: "Next promptRuns on attic" }).waitFor();
-  await tab.getByRole("button", { name: "Use Automatic" }).waitFor({ state: "hidden" });
+  const choice = await card.locator("option", { hasText: gpu }).getAttribute("value");
+  await card.getByRole("combobox").selectOption(choice);
+  await card.filter({ hasText: `Next promptRuns on ${gpu}` }).waitFor();
   await page.screenshot({ path: join(out, "other-pcs-route.png") });
   await card.getByRole("combobox").selectOption("This GPU only");
   await card.filter({ hasText: "Next promptRuns on this GPU" }).waitFor();
 
-  await page.evaluate(() => window.app.extensionManager.setting.set("distorch.route", ""));
+  await card.getByRole("combobox").selectOption("Automatic");
+  await page.evaluate(() => window.app.extensionManager.setting.set("distorch.shareSingleImages", false));
   await tab.getByLabel("Prepare the next image").check();
   await page.waitForFunction(() => window.app.extensionManager.setting.get("distorch.prepareNext"));
 
@@ -50,13 +50,13 @@ try {
   await page.screenshot({ path: join(out, "other-pcs-next.png") });
   await run();
   const times = tab.locator("[data-fold=times]");
-  await times.filter({ hasText: "Sampled ahead on attic" }).waitFor();
+  await times.filter({ hasText: `Sampled ahead on ${gpu}` }).waitFor();
 
   const queued = page.waitForRequest((request) => request.url().endsWith("/api/prompt") && request.method() === "POST");
-  await press(page, tab.locator(".distorch-gpu-name", { hasText: /^attic/ }));
-  await tab.getByRole("button", { name: "Run on attic" }).click();
-  assert.equal((await queued).postDataJSON().extra_data.distorch_run_on, "attic");
-  await times.filter({ hasText: /Sampling took .* ComfyUI alone.*Sampled on attic/ }).waitFor();
+  await press(page, tab.locator(".distorch-gpu-name", { hasText: gpu }));
+  await tab.getByRole("button", { name: `Run on ${gpu}` }).click();
+  assert.equal((await queued).postDataJSON().extra_data.distorch_run_on, gpu);
+  await times.filter({ hasText: new RegExp(`Sampling took .* ComfyUI alone.*Sampled on ${gpu}`) }).waitFor();
   await page.screenshot({ path: join(out, "other-pcs-served.png") });
 
   await page.evaluate(() => window.app.queuePrompt(0, 4));
