@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
 INPUT_NODE = "DistorchLookaheadInput"  # replaces a node whose outputs only ComfyUI can compute
 PRELOAD_NODE = "DistorchLookaheadPreload"  # moves a model to a child's GPU before Run
-ABSENT_ENCODER_NODE = "DistorchLookaheadAbsentEncoder"  # replaces the loader of a local text encoder
 LOADER_PREFIX = "DistorchLoad"
 RUN_ON_CLUSTER = "DistorchRunOnCluster"
 CHAINING_CLASSES = re.compile("shark.*sampler", re.IGNORECASE)  # RES4LYF's samplers, whose LATENT holds their model
@@ -94,17 +93,14 @@ class Plan:
     forwards_per_step: int = 1
     steps_at_once: int = 1  # 2 if a sampler may finish its steps in pairs
     is_video: bool = False  # see sizes.has_video
-    has_one_class: bool = False  # a loader forbids other numerics classes
     child_prompt: Prompt = dataclasses.field(default_factory=dict)
     targets: tuple[str, ...] = ()  # the nodes that the child is asked for
     # These nodes have only data. Each has the sockets that the child uses.
     shareable: dict[str, frozenset[int]] = dataclasses.field(default_factory=dict)
     # ComfyUI must send these shareable nodes. Each has the reason.
     inputs: dict[str, str] = dataclasses.field(default_factory=dict)
-    own_model_bytes: int = 0  # that the child loads itself
     key: str = ""  # equal for prompts with the same job
     obstacle: str = ""  # names the node that keeps a sampler in ComfyUI, or is empty
-    replay_obstacle: str = ""  # Why ComfyUI must run one of the job's costly nodes too. It completes "because of".
     # These are the loaders of moves in child_prompt, as the user has them.
     users_loaders: Prompt = dataclasses.field(default_factory=dict)
     direct_obstacle: str = ""  # a clause on why a child cannot run it with those loaders
@@ -165,7 +161,8 @@ class Plan:
     def input_sockets(self) -> dict[str, frozenset[int]]:
         """The inputs of this plan and of its output_plan, each with the sockets that their jobs use."""
         sockets = dict(self.output_plan.input_sockets) if self.output_plan else {}
-        sockets.update({node: self.shareable[node].union(sockets.get(node, ())) for node in self.inputs})
+        own = () if self.direct_obstacle else self.inputs  # A split model needs no data ahead of its turn.
+        sockets.update({node: self.shareable[node].union(sockets.get(node, ())) for node in own})
         return sockets
 
     @functools.cached_property
@@ -178,14 +175,6 @@ class Plan:
         """Returns the guest_inputs that a job needs, and that ComfyUI has not computed. prompt has the job's nodes."""
         needed = ancestors(prompt, targets, self.guest_inputs.__contains__)
         return [node for node in needed if node in self.guest_inputs and prompt[node]["class_type"] != INPUT_NODE]
-
-    def list_conditionings(self) -> list[str]:
-        """Returns the nodes before the samplers that encode or change a text."""
-        return [
-            node
-            for node in self.child_prompt
-            if node not in self.sampled and "CONDITIONING" in self.classes[node].outputs
-        ]
 
     def list_costly(self) -> list[str]:
         """Returns the shareable nodes that use a model."""
@@ -222,11 +211,6 @@ def find_cluster_node(prompt: Prompt) -> str:
     return next(
         (node for node, value in prompt.items() if value["class_type"].startswith((LOADER_PREFIX, RUN_ON_CLUSTER))), ""
     )
-
-
-def find_plain_cluster_loaders(prompt: Prompt) -> Prompt:
-    """Returns those of the pack's loaders that depend on no other node."""
-    return {node: value for node, value in find_cluster_loaders(prompt).items() if not links(value)}
 
 
 def make_stand_in(name: str, /, **inputs: Any) -> Node:

@@ -47,7 +47,6 @@ class Describer:
     """Turns values into nested lists of scalars, and collects their code. Its methods raise NoKey."""
 
     def __init__(self, find_history: Callable[[Any], History | None], digests: RecentDigests) -> None:
-        self.data: list[str] = []  # The digests of the tensors that are no part of a model.
         self.functions: dict[Any, None] = {}
         self.classes: dict[type, str] = {}  # The text that stands for each class in a description.
         self.models: dict[torch.nn.Module, History] = {}
@@ -56,7 +55,6 @@ class Describer:
         self._digests = digests
         self._enclosing: dict[int, int] = {}  # The depth of each value that is being described, by its id.
         self._model_numbers: dict[int, tuple[Any, int]] = {}  # Each described model and its number, by its id.
-        self._model_depth = 0
         # It has the path of each module, by model.
         self._paths: dict[torch.nn.Module, dict[torch.nn.Module, str]] = {}
         self._patched: History | None = None  # It is set while weight patches are described.
@@ -116,10 +114,7 @@ class Describer:
                 forget = functools.partial(_forget, known, id(tensor))
                 known[id(tensor)] = (weakref.ref(tensor, forget), digest_tensor(tensor))
             return known[id(tensor)][1]
-        digest = self._digests.compute(tensor)
-        if not self._model_depth:
-            self.data.append(digest)
-        return digest
+        return self._digests.compute(tensor)
 
     def _describe_function(self, function: types.FunctionType) -> Any:
         if kernel := speed.override_name(function) or speed.kernel_name(function):
@@ -208,12 +203,8 @@ class Describer:
             raise NoKey("weight hooks")
         cls = comfy.model_patcher.ModelPatcher if patcher is model else type(model)
         self.classes.setdefault(cls, cls.__qualname__)
-        self._model_depth += 1
-        try:
-            changes = self._describe_changes(history, self._remove_compiling(model_state.read_state(model)))
-            return [history.origin, changes, self._describe_patches(patcher, history)]
-        finally:
-            self._model_depth -= 1
+        changes = self._describe_changes(history, self._remove_compiling(model_state.read_state(model)))
+        return [history.origin, changes, self._describe_patches(patcher, history)]
 
     def _remove_compiling(self, state: dict[model_state.Path, Any]) -> dict[model_state.Path, Any]:
         """Removes ComfyUI's wrapper for torch.compile, and the note that the cluster's model has instead.

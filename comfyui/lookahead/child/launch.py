@@ -36,9 +36,10 @@ CHILD_FLAGS = {
     "quick_test_for_ci": False,
     "extra_model_paths_config": None,  # the parent sends its folders
 }
-# These apply on ComfyUI's GPU. Dynamic VRAM allocates outside PyTorch, where the child's memory cap does not apply.
-CAPPED_FLAGS = {"enable_dynamic_vram": False, "disable_dynamic_vram": True}
-GPU_MODULES = ("torch.cuda", "comfy.model_management")  # the second one opens the GPU while it is imported
+# These keep a process without a GPU, such as the child that prepares a guest's data, off ComfyUI's GPU.
+CPU_FLAGS = {"cpu": True, "enable_dynamic_vram": False, "disable_dynamic_vram": True}
+# The last one opens the GPU while it is imported.
+GPU_MODULES = ("torch.cuda", "torch.xpu", "torch.mps", "comfy.model_management")
 
 
 class GPUError(RuntimeError):
@@ -55,8 +56,10 @@ def start_comfyui(setup: dict[str, Any], work_folder: str, loop: asyncio.Abstrac
     flags = vars(cli_args.args)
     flags.update(setup["flags"])
     flags.update(CHILD_FLAGS)
-    if not setup["is_direct"]:
-        flags.update(CAPPED_FLAGS)
+    if not setup["gpu"]:
+        flags.update(CPU_FLAGS)
+    elif not setup["comfyuis_gpu"]:  # The flags may be those of a ComfyUI that computes on the CPU.
+        flags["cpu"] = False
     if setup["fast"] is not None:
         flags["fast"] = set(cli_args.parser.parse_args(["--fast", *setup["fast"]]).fast)
     flags.update(front_end_root=work_folder, temp_directory=work_folder)  # the start-up empties the temporary folder
@@ -98,16 +101,14 @@ def _open_gpu() -> None:
         raise GPUError from error
 
 
-def verify_gpu(uuid: str) -> None:
-    """Raises GPUError unless ComfyUI computes on a GPU. Call it after the packs' imports, which may choose another."""
+def verify_gpu(setup: dict[str, Any]) -> None:
+    """Raises GPUError unless ComfyUI has the setup's GPU. Call it after the packs' imports, which may change that."""
     import comfy.model_management
-    import torch
 
+    gpu_choice = importlib.import_module(setup["package"] + ".child.gpu_choice")
     device = comfy.model_management.get_torch_device()
-    read_properties = getattr(getattr(torch, device.type, None), "get_device_properties", None)
-    opened = str(getattr(read_properties(device), "uuid", "")) if read_properties else ""
-    if opened.lower().removeprefix("gpu-") != uuid:
-        raise GPUError from LookupError(f"it has opened {opened or device} instead of the GPU {uuid}")
+    if mismatch := gpu_choice.find_mismatch(setup["gpu"], device, setup["comfyuis_gpu"]):
+        raise GPUError from LookupError(mismatch)
 
 
 @contextlib.contextmanager

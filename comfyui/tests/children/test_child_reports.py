@@ -8,6 +8,7 @@ import unittest
 from unittest import mock
 
 import test_cluster
+from scripted import make_gpu
 
 from comfyui import connection
 from comfyui.client import Client
@@ -65,9 +66,9 @@ class NewChild(Reporting):
     def test_it_is_reported_before_its_first_job(self):
         self.use_client(mock.Mock())
         running = children.Children(mock.Mock(), {}, mock.Mock(), mock.Mock())
-        self.enterContext(mock.patch.multiple(children, Child=mock.Mock(), settings=mock.Mock()))
+        self.enterContext(mock.patch.multiple(children, Child=mock.Mock(), settings=mock.MagicMock()))
         with mock.patch.object(running.reports, "wake") as wake:
-            running.start(actions.StartChild(1, True, "a test", "a"), mock.Mock())
+            running.start(actions.StartChild(1, True, "a test", make_gpu(uuid="a")), mock.Mock())
         wake.assert_called_once_with()
 
 

@@ -25,11 +25,10 @@ from comfyui.checking import exclusions, store
 from comfyui.endpoint import machine, unload
 from comfyui.endpoint import state as endpoint_state
 from comfyui.errors import ClusterError
-from comfyui.forwards import outcome, replicas
+from comfyui.forwards import outcome
 from comfyui.gain import queues
 from comfyui.lookahead.core import events
 from comfyui.lookahead.core.gpus import Household, Identity
-from comfyui.lookahead.core.placement.workflows import Demand
 from comfyui.lookahead.core.scheduler import Scheduler
 from comfyui.lookahead.core.state import State
 from comfyui.lookahead.core.workers.worker import Trigger, Worker
@@ -37,7 +36,6 @@ from comfyui.lookahead.driver import dispatcher, settings
 from comfyui.lookahead.driver.hardware import claims, comfyui_gpus, gpus, survey, workflow_devices
 from comfyui.lookahead.driver.hardware.comfyui_gpus import Traits
 from comfyui.lookahead.view import overview
-from comfyui.prompts.plan import Plan
 from comfyui.ui import sidebar
 
 CAPTURED = json.loads((pathlib.Path(__file__).parents[1] / "testdata" / "nodes.json").read_text(encoding="utf-8"))
@@ -181,14 +179,23 @@ class OwnGPU(Case):
 
 
 class DirectJobs(Case):
-    def test_only_nvidias_gpus_with_uuids_get_a_direct_child(self):
-        for devices, uuid in (
-            ((make_device(0), make_device(1)), make_uuid(2)),
-            ((make_device(0), make_device(1, kind="rocm")), ""),
-            ((make_device(0), make_device(1, 0, model=RTX_3060)), ""),
+    def test_each_gpu_that_comfyuis_pytorch_supports_gets_a_child(self):
+        for own_kind, second, uuid in (
+            ("cuda", make_device(1), make_uuid(2)),
+            ("cuda", make_device(1, 0, model=RTX_3060), "cuda:1"),
+            ("cuda", make_device(1, kind="rocm"), ""),
+            ("rocm", make_device(1, kind="rocm"), make_uuid(2)),
+            ("xpu", make_device(1, kind="xpu", name="xpu:1", uuid="xpu:1", model="Arc B580"), "xpu:1"),
         ):
-            (gpu,) = self.list_gpus(make_node("den", *devices))
-            self.assertEqual((gpu.uuid, bool(gpu.direct_obstacle)), (uuid, not uuid))
+            den = make_node("den", make_device(0, kind=own_kind), second)
+            (gpu,) = self.list_gpus(den, own=FIRST._replace(kind=own_kind))
+            self.assertEqual((gpu.uuid, gpu.direct_obstacle), (uuid, "" if uuid else gpus.OTHER_MAKER))
+
+    def test_a_comfyui_on_the_cpu_gets_children_if_its_pytorch_supports_the_gpus(self):
+        for cuda in ("13.0", None):
+            with mock.patch.object(torch.version, "cuda", cuda):
+                listed = self.list_gpus(make_node("den", make_device(0), make_device(1)), own=None)
+            self.assertEqual([bool(gpu.uuid) for gpu in listed], [bool(cuda)] * 2)
 
     def test_a_gpu_that_other_programs_fill_is_full(self):
         for fields, is_full in (({}, False), ({"full": True}, True)):
@@ -226,24 +233,24 @@ class DirectJobs(Case):
     def test_the_tab_says_what_would_make_another_pc_faster(self):
         for fields, own, text in (
             ({"direct_jobs": "accepted"}, FIRST, ""),
-            ({"direct_jobs": "not_allowed"}, None, "both GPUs are NVIDIA's"),
-            ({"direct_jobs": "not_allowed"}, FIRST, 'press "Allow ComfyUI jobs"'),
-            ({"direct_jobs": "no_comfyui"}, FIRST, "the same ComfyUI as here"),
+            ({"direct_jobs": "not_allowed"}, None, 'Press "Allow ComfyUI jobs"'),
+            ({"direct_jobs": "not_allowed"}, FIRST, 'Press "Allow ComfyUI jobs"'),
+            ({"direct_jobs": "no_comfyui"}, FIRST, 'Press "Install ComfyUI"'),
             ({}, FIRST, "another version of distorch"),
         ):
             (gpu,) = self.list_gpus(make_node("attic", make_device(0, 5), **fields), own=own)
             self.assertEqual((gpu.accepts_guests, text in gpu.direct_obstacle), (not text, True))
 
-    def test_a_comfyui_without_a_gpu_has_a_guest_only_for_missing_files(self):
-        for own, obstacle in ((FIRST, ""), (None, gpus.NOT_NVIDIA)):
-            (gpu,) = self.list_gpus(make_node("attic", make_device(0, 5), direct_jobs="accepted"), own=own)
-            self.assertEqual((gpu.accepts_guests, gpu.device_obstacle), (True, obstacle))
+    def test_each_kind_of_gpu_has_a_guest_for_each_kind_of_comfyui(self):
+        for own in (FIRST, Traits("mps"), None):
+            for kind in ("cuda", "rocm", "xpu", "mps"):
+                (gpu,) = self.list_gpus(make_node("attic", make_device(0, 0, kind=kind), direct_jobs="accepted"), own=own)
+                self.assertTrue(gpu.accepts_guests, (own, kind))
 
-    def test_two_amd_gpus_in_one_pc_have_a_device_obstacle(self):
-        for kind, obstacle in (("cuda", ""), ("rocm", gpus.NOT_NVIDIA)):
-            den = make_node("den", make_device(0, kind=kind), make_device(1, kind=kind))
-            (gpu,) = self.list_gpus(den, own=FIRST._replace(kind=kind))
-            self.assertEqual(gpu.device_obstacle, obstacle)
+    def test_a_cpu_has_a_guest_only_for_a_comfyui_without_a_gpu(self):
+        for own in (FIRST, None):
+            (gpu,) = self.list_gpus(make_node("attic", direct_jobs="accepted"), own=own)
+            self.assertEqual(gpu.accepts_guests, own is None)
 
     def test_a_guest_is_confined_if_its_agent_says_so_and_no_self_test_has_failed(self):
         for fields, unconfined, expected in (
@@ -630,48 +637,6 @@ class Claims(Case):
             may_answer.set()
             case.join_threads("distorch-vacate")
         self.client.send.assert_not_called()
-
-
-class Replicas(Case):
-    FIRST = replicas.Replica(("den",), "a", 1.0, True, "den")
-    SECOND = replicas.Replica(("den",), "a", 1.0, True, "den/cuda:1")
-
-    def read_candidates(self, listed, usage=None, choices=None):
-        target = mock.Mock(part="flux", cluster=endpoint_state.cluster)
-        reader = survey.Survey()
-        reader.read_nodes(0.0)
-        reader.update_gpus(choices or {}, usage or gpus.Usage(FIRST))
-        demand = mock.Mock(Demand, models=[target], prompts=4)
-        with mock.patch.object(replicas, "list_replicas", lambda *_, **__: listed):
-            return reader._list_candidates(0.0, demand)
-
-    def test_the_second_gpus_replica_takes_jobs_unless_it_is_withheld(self):
-        listed = [self.FIRST, self.SECOND]
-        self.assertEqual(self.read_candidates(listed).all_seconds, {"den": 1.0, "den/cuda:1": 1.0})
-        claimed = gpus.Usage(FIRST, (gpus.Claim(make_traits(2), "a workflow uses it"),))
-        for options in ({"usage": claimed}, {"choices": {f"den/GPU-{make_uuid(2)}": False}}):
-            candidates = self.read_candidates(listed, **options)
-            self.assertEqual((candidates.seconds, candidates.spare_count), ({}, 0))
-
-    def test_a_job_may_not_stay_on_a_replica_that_may_be_on_a_claimed_gpu(self):
-        scheduler = Scheduler()
-        claimed = gpus.Usage(FIRST, (gpus.Claim(make_traits(2), "a workflow uses it"),))
-        scheduler.step(0.0, events.ClusterRead(Household(gpus.list_gpus(self.answer, {}, claimed))))
-        verdicts = [scheduler.state.is_excluded(Plan(), name) for name in ("den/cuda:1", "den", "den/cuda:0", "attic")]
-        self.assertEqual(verdicts, [True, True, False, False])
-
-    def test_two_gpus_of_one_pc_that_share_each_step_are_not_idle(self):
-        first = {"node": "den", "device": "cuda:0"}
-        second = {"node": "den", "device": "cuda:1"}
-        group = {**first, "ranks": [first, second]}
-        for plan, has_idle in (([first], True), ([first, second], False), ([group], False)):
-            self.answer = {**make_answer(DEN), "plan": plan}
-            self.assertIs(self.read_candidates([self.FIRST]).has_idle, has_idle)
-
-    def test_lost_and_integrated_gpus_get_no_replica(self):
-        den = make_node("den", make_device(0), make_device(1, integrated=True), make_lost("cuda:2"), make_lost("cpu"))
-        paused = make_node("attic", make_device(0), condition="paused")
-        self.assertEqual(survey.find_usable([den, paused, make_node("cellar")]), {"den/cuda:0"})
 
 
 class Shares(Case):

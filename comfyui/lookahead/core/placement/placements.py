@@ -23,14 +23,12 @@ from .routes import Engine
 
 
 def decide(state: State, running: Running, event: events.PlacementAsked) -> None:
-    if event.job_obstacle:
-        _reject_job(state, running, event.job_obstacle)
     plan = running.item.plan
     if running.item.run_on and not plan.targets and plan.obstacle:
         _report_staying(state, running, plan.obstacle)
     can_move = plan.moves and plan.targets and not event.must_stay and not running.has_given_up_gpu
     placement = _choose(state, running, event.job, event.household or Household()) if can_move else None
-    if placement is not None and plan.agent_obstacle and not placement.is_direct:
+    if placement is not None and plan.agent_obstacle and not placement.keeps_loaders:
         _report_staying(state, running, state.explain_direct_backoff(plan, placement.gpu) or plan.agent_obstacle)
         placement = None
     if placement is not None and running.restart_obstacle and not placement.keeps_loaders:
@@ -54,18 +52,6 @@ def _choose_kept_files(state: State, plan: Plan, event: events.PlacementAsked) -
     return frozenset(item.plan.files for item in upcoming if item.plan.mode is Mode.OTHER_PCS) - {plan.files}
 
 
-def _reject_job(state: State, running: Running, obstacle: str) -> None:
-    """If a direct child owns the GPU of the route, the agent takes that GPU only for a prompt that needs it."""
-    route = running.route
-    if not route.gpu:
-        _report_staying(state, running, obstacle)
-    elif route.engine is Engine.COMFYUI and route.is_needed and not running.restart_obstacle:
-        running.chosen_obstacle = obstacle  # The GPU changes its owner when the prompt is placed.
-        state.notes.report(Reason.AGENT_COMPUTES(cause=obstacle))
-    elif route.engine is Engine.COMFYUI:
-        route_events.give_up(state, running, obstacle)
-
-
 def _report_staying(state: State, running: Running, cause: str) -> None:
     running.local_reason = Reason.COMFYUI_COMPUTES(cause=cause)
     state.notes.report(running.local_reason)
@@ -82,11 +68,8 @@ def _choose(state: State, running: Running, job: Job | None, household: Househol
             return _place_job(job)
         return place_on_agent(plan, route.gpu, state.household) if route.gpu else None
     if chosen := household.resolve(run_on):
-        placement = dataclasses.replace(place_on_agent(plan, chosen.name, household), is_forced=True)
-        if job is None:
-            return placement
-        nodes = _place_job(job).on_cluster
-        return dataclasses.replace(placement, on_cluster=nodes, keeps_loaders=True, is_direct=True)
+        placement = place_on_agent(plan, chosen.name, household) if job is None else _place_job(job)
+        return dataclasses.replace(placement, is_forced=True)
     if run_on and route.is_required:  # The cluster waits for that PC.
         return place_on_agent(plan, run_on, state.household)
     if not run_on and (route.is_required or household.others):
@@ -107,15 +90,14 @@ def _place_together(state: State, plan: Plan, engine: Engine, household: Househo
 
 
 def place_on_agent(plan: Plan, gpu: str, household: Household) -> Placement:
-    """Returns the placement with the cluster's loaders. An empty gpu stands for all GPUs together."""
+    """Returns the placement of a split model. An empty gpu stands for all GPUs together."""
     excludes = household.list_excludes(gpu) if gpu else household.shared_excludes
     return Placement(gpu, excludes, _leave_out_inputs(plan, plan.child_prompt))
 
 
 def _place_job(job: Job) -> Placement:
     nodes = _leave_out_inputs(job.own_plan, job.list_nodes())
-    keeps_loaders = job.is_direct or not job.replay_reason
-    return Placement(job.gpu, job.excludes, nodes, keeps_loaders=keeps_loaders, is_direct=job.is_direct)
+    return Placement(job.gpu, (), nodes, keeps_loaders=True)
 
 
 def _leave_out_inputs(plan: Plan, nodes: Iterable[str]) -> frozenset[str]:
