@@ -118,7 +118,7 @@ export async function outOfMemory(household) {
     await den.setGPU("held_mib=0");
   }
   const log = den.readLog().slice(logLength);
-  assert.equal(log.split("the prompt continues on attic").length - 1, 1, "only the first prompt may try den");
+  assert.equal(log.split("the prompt restarted on attic").length - 1, 1, "only the first prompt may try den");
   den.call("/distorch/retry", {});
   const own = await withRoute(household, "here", () => expectRoute(household, failing, "here"));
   const levels = measureRounding(own, restarted, otherSeed).toFixed(2);

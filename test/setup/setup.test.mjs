@@ -242,7 +242,7 @@ test("a second PC without ComfyUI", async (t) => {
   attic.setAddress(21);
   const command = attic.run("sed", "-n", "s/^Exec=/exec /p", join(attic.home, entry));
   await Promise.all([openComfyUI(den), attic.start(["/bin/sh", "-c", `echo started; ${command}`], /started/)]);
-  await den.page.locator(".distorch-gpu", { hasText: /^attic/ }).getByText("Install ComfyUI").first().waitFor({ state: "attached" });
+  await see(den, "ready", /Your PCs are paired.*Install ComfyUI/);
   await runSplitModel(den);
 
   await openSetupPage(attic);
@@ -267,7 +267,7 @@ test("a second PC without ComfyUI", async (t) => {
   await compareDigits(den, attic);
   for (const pc of pcs) await click(pc, "The digits match");
   await see(attic, "ready");
-  await see(den, "ready", "Your PCs are ready");
+  await see(den, "ready", "Your PCs are paired");
   await remove(attic);
   await assertRemoved(attic, "");
 });

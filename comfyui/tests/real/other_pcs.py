@@ -112,8 +112,8 @@ class OtherPCs(Household):
         self.world.cluster.agents.pop(ATTIC).kill()
         self.release()
         self.image(run)
-        self.assertRegex(self.log(), r"\((KSampler|VAEDecode)\) continues on ComfyUI's own model")
-        self.assertIn("continued on ComfyUI's own model", self.status()["note"])
+        self.assertRegex(self.log(), r"restarts with ComfyUI's own models after a failure of .*(KSampler|VAEDecode)")
+        self.assertIn("restarted on ComfyUI's own model", self.status()["note"])
         self.assertEqual(
             (os.listdir(self.output / folder), len(list((self.output / "ahead").glob(f"{g.tag}_*")))), (["0.pt"], 1)
         )

@@ -21,7 +21,6 @@ const makeRoute = (headline, more) => ({
   choices: CHOICES,
   model: MODEL,
   is_for_model: false,
-  is_offered: false,
   asks_about_videos: false,
   title: "Next prompt",
   is_preview: true,
@@ -40,7 +39,6 @@ const STATES = {
   here: [makeRoute(HERE), /Runs on this GPU.*RouteAutomatic/],
   joined: [makeRoute("Runs on loft", { choices: [...CHOICES, { value: "loft-key", label: "loft" }] }), "Runs on loft"],
   forModel: [makeRoute(HERE, { choice: "removed-key", is_for_model: true }), /not connected.*Other models: Automatic/],
-  offer: [makeRoute(HERE, { choice: "", is_offered: true }), "As before"],
   video: [makeRoute(HERE, { asks_about_videos: true, reason: "It is a video." }), "It is a video."],
 };
 
@@ -126,25 +124,6 @@ async function checkChoices(scene) {
   await root.getByRole("alert").getByText("was not saved").waitFor();
   await page.waitForFunction(() => document.querySelector(".distorch-route select").value === "automatic");
   await page.unroute("**/api/settings");
-}
-
-async function checkOffer(scene) {
-  const { root, menu } = scene;
-  await scene.setInPage("distorch.route", "");
-  await scene.setInPage("distorch.shareSingleImages", false);
-  await scene.show(...STATES.offer);
-  await root.getByLabel(`Only for this model: ${MODEL}`).check();
-  await menu.selectOption("Automatic");
-  const modelRoutes = { ...(await scene.readStored())["distorch.modelRoutes"], [MODEL]: "automatic" };
-  await scene.expectStored({ modelRoutes, route: "", shareSingleImages: false });
-
-  const offer = scene.page.locator(".distorch-route-offer");
-  await offer.getByRole("button", { name: "Use Automatic" }).click();
-  await scene.expectStored({ route: "automatic", shareSingleImages: true });
-  await offer.getByRole("button", { name: "Dismiss" }).click();
-  await offer.waitFor({ state: "hidden" });
-  await scene.expectStored({ routeOfferDismissed: true });
-  assert.ok(await menu.isVisible());
 }
 
 function loadEmptyLatent(page, width) {
@@ -244,19 +223,19 @@ export async function checkRoute(page, url) {
   await scene.show(...STATES.forModel);
   await checkOpenMenu(scene);
   await checkChoices(scene);
-  await checkOffer(scene);
   await checkReports(scene);
   await checkWorkAhead(scene);
   await checkAnnouncement(page);
   await checkBlankTexts(page);
 
-  await scene.setInPage("distorch.route", "");
+  await scene.setInPage("distorch.route", "here");
   await scene.setInPage("distorch.shareSingleImages", false);
   await scene.setInPage("distorch.modelRoutes", {});
   await box.uncheck();
   await box.check();
   await scene.awaitPolls(2);
-  await scene.expectStored({ useOtherPCs: true, route: "", shareSingleImages: false });
+  await scene.expectStored({ useOtherPCs: true, route: "here", shareSingleImages: false });
+  await scene.setInPage("distorch.route", "automatic");
   await box.uncheck();
   await scene.expectStored({ useOtherPCs: false });
   await page.unroute(SIDEBAR);

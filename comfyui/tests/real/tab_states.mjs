@@ -88,8 +88,7 @@ class Tab {
       this.requests[name]++;
       return route.fulfill({ json: name === "setup" ? this.state.setup : { view: this.state.view } });
     });
-    const settings = { "Comfy.TutorialCompleted": true, "distorch.routeOfferDismissed": false }; // SidebarTab sets it.
-    await page.request.post(`${url}/api/settings`, { data: settings });
+    await page.request.post(`${url}/api/settings`, { data: { "Comfy.TutorialCompleted": true } });
     await page.goto(url);
     await page.locator(OPENER).click();
     await this.root.waitFor();
@@ -151,7 +150,6 @@ class Tab {
     const bars = this.root.locator(".distorch-gpu [role=progressbar]:visible");
     assert.equal(await bars.count(), view.rows.filter(({ status }) => status.bar).length, `the bars of ${name}`);
     if (view.route) assert.equal(await this.root.getByRole("combobox").inputValue(), view.route.choice);
-    assert.equal(await this.root.locator(".distorch-route-offer").isVisible(), view.route?.is_offered === true);
     if (isSetup || view.rows.length === 0 || view.rows.length > MAX_ROWS) return;
     const height = await this.measure(FIRST_PARTS);
     const limit = TALL_STATES.includes(name) ? 2 * FIRST_PIXELS : FIRST_PIXELS;

@@ -57,9 +57,7 @@ try {
     .getByText(/^Passed: .* on attic, and a queue can be up to/)
     .waitFor();
   await click(tab, "Last result");
-  const stored = page.waitForRequest((request) => request.url().endsWith("/settings/distorch.shareSingleImages"));
-  await dialog.getByLabel("Also share single images").check();
-  assert.equal((await stored).postDataJSON(), true);
+  await dialog.getByText('choose "All together" in the menu Route').waitFor();
   await click(dialog, "Close");
 
   await check(failing);

@@ -188,7 +188,7 @@ class WorkflowCheck(other_pcs.Household):
         self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
 
     def test_e_refused_file_is_no_result(self):
-        """Run on would continue on ComfyUI's own model here."""
+        """Run on would restart on ComfyUI's own model here."""
         path = self.comfy.base / "models" / "diffusion_models" / MODEL
         changed = {name: torch.mul(t, 1.01) for name, t in load_file(path).items()}
         self.addCleanup(path.rename(path.with_suffix(".kept")).replace, path)

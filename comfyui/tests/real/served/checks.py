@@ -107,7 +107,7 @@ class ServedPrompts(Case):
         if not result.is_served:
             self.assertTrue(result.reason, f"it stayed in ComfyUI without a reason:\n{result.log}")
             print(f"seed {scenario.seed}: {result.reason}")
-        has_used_attic = result.is_served or "continues on ComfyUI's own model" in result.log
+        has_used_attic = result.is_served or "restarts with ComfyUI's own models" in result.log
         self.assertLessEqual(result.measure_distance(alone), LIMIT if has_used_attic else 0)
         return result.measure_distance(alone) if result.is_served else None
 

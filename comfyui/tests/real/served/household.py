@@ -30,7 +30,7 @@ HOOK_ORDERS = ("Before", "After")  # ComfyUI imports one metadata pack before di
 LIMIT = 1e-4  # relative L2. Rounding in float32 gives about 1e-6.
 WAIT_SECONDS = 300  # the pack's own limit for the start of a worker
 FILE_AGE_SECONDS = 600  # Agents wait for a newer file to be complete.
-LOCAL_REASON = re.compile(r"ComfyUI computes this prompt itself.*|[Aa] prompt (?:continued|was sampled again).*")
+LOCAL_REASON = re.compile(r"ComfyUI computes this prompt itself.*|[Aa] prompt (?:continued|restarted|was sampled again).*")
 
 
 @dataclasses.dataclass
