@@ -32,7 +32,8 @@ NUMBERS = itertools.count()
 
 
 def write_vae(checkout, models):
-    subprocess.run([sys.executable, "-B", HERE.parent / "bench_evening.py", checkout, models, "dense", "vae/ae"], check=True)
+    script = HERE.parent / "bench_evening.py"
+    subprocess.run([sys.executable, "-B", script, checkout, models, "dense", "vae/ae"], check=True)
 
 
 def copy_packs(folder):

@@ -30,7 +30,9 @@ HOOK_ORDERS = ("Before", "After")  # ComfyUI imports one metadata pack before di
 LIMIT = 1e-4  # relative L2. Rounding in float32 gives about 1e-6.
 WAIT_SECONDS = 300  # the pack's own limit for the start of a worker
 FILE_AGE_SECONDS = 600  # Agents wait for a newer file to be complete.
-LOCAL_REASON = re.compile(r"ComfyUI computes this prompt itself.*|[Aa] prompt (?:continued|restarted|was sampled again).*")
+LOCAL_REASON = re.compile(
+    r"ComfyUI computes this prompt itself.*|[Aa] prompt (?:continued|restarted|was sampled again).*"
+)
 
 
 @dataclasses.dataclass
@@ -191,7 +193,8 @@ class Household:
             text += self._read_status()["note"]
         samplers = self.comfy.get(f"/history/{run.id}")[run.id].get("distorch", {}).get("samplers", {})
         engines = {sampler["engine"] for sampler in samplers.values()}
-        return Result(load_file(self.comfy.base / "output" / str(g.tag)), g, run.outputs, is_served, engines, text)
+        tensors = load_file(self.comfy.base / "output" / str(g.tag))
+        return Result(tensors, g, run.outputs, is_served, engines, text)
 
     def run_alone(self, build):
         return self._run(self.make_prompt(build))

@@ -77,7 +77,8 @@ class WineGuest(unittest.TestCase):
         workflows = [dataclasses.replace(XL, noise_seed=seed) for seed in range(4)]
         errors = []
         for workflow, result in zip(workflows, home.run_queue(workflows)):
-            self.assertEqual((result.is_served, result.used_models, result.engines), (True, [], {"comfyui"}), result.log)
+            self.assertEqual((result.is_served, result.used_models), (True, []), result.log)
+            self.assertEqual(result.engines, {"comfyui"})
             errors.append(result.measure_distance(home.run_alone(workflow)))
         self.assertLess(max(errors), LIMIT)
         print(f"the guest has served {len(errors)} prompts, within {max(errors):.1e}", end=" ")
