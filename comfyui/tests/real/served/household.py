@@ -203,7 +203,7 @@ class Household:
         return self._run(self.make_prompt(build), extra_data={"distorch_run_on": "attic"})
 
     def run_prepared(self, build, before_turn=lambda: None):
-        """Runs a prompt after attic's guest has sampled it as the next image. An earlier prompt must have run on attic."""
+        """Runs a prompt after the guest has sampled it as the next image. An earlier prompt must have run on attic."""
         g = self.make_prompt(build)
         log_start = self.comfy.process.log.stat().st_size
         self._configure(is_on=True)
