@@ -787,7 +787,7 @@ paths:
         required: true
         content:
           application/json:
-            schema: {type: object, additionalProperties: false, properties: {nodes: {type: array, items: {type: string}, description: "names; empty if the machine has no agent"}, devices: {type: array, items: {type: string}, description: "NODE/DEVICE of the GPUs that the client itself uses; without it, the last list stays"}, comfyui: {type: object, additionalProperties: false, description: "what another PC needs to install the same ComfyUI, in at most 256 KiB; without it, the last one stays", properties: {version: {type: string}, packs: {type: array, items: {type: object, additionalProperties: false, properties: {name: {type: string}, source: {type: string, description: "a git repository's https address or a Registry id; empty if it is unknown"}, revision: {type: string, description: "the commit or the Registry's version"}, digest: {type: string, description: "SHA-256 of its Python files, in hex"}}}}}}}}
+            schema: {type: object, additionalProperties: false, properties: {nodes: {type: array, items: {type: string}, description: "names; empty if the machine has no agent"}, devices: {type: array, items: {type: string}, description: "NODE/DEVICE of the GPUs that the client itself uses; without it, the last list stays"}, comfyui: {type: object, additionalProperties: false, description: "what another PC needs to install the same ComfyUI, in at most 256 KiB; without it, the last one stays", properties: {version: {type: string}, packs: {type: array, items: {type: object, additionalProperties: false, properties: {name: {type: string}, source: {type: string, description: "a git repository's https address or a Registry id; empty if it is unknown"}, revision: {type: string, description: "the commit or the Registry's version"}, digest: {type: string, description: "SHA-256 of its Python files, in hex"}, submodules: {type: array, description: "its git submodules that are checked out, including nested ones", items: {type: object, additionalProperties: false, properties: {path: {type: string, description: "from the pack's folder, with slashes"}, source: {type: string, description: "an https address; empty if it is unknown"}, revision: {type: string, description: the commit}}}}}}}}}}}
       responses:
         "200":
           description: The report is stored.
@@ -2541,6 +2541,7 @@ components:
         quarantines: {type: array, items: {type: string}, description: the reasons}
         condition: {enum: [unreachable, paused, gpu_unused, other_protocol], description: why it cannot help although it is registered}
         problems: {type: array, items: {$ref: "#/components/schemas/Finding"}, description: worst first}
+        direct_jobs: {enum: [accepted, not_allowed, no_comfyui], description: "whether it runs the direct jobs of any client; absent while it is missing or measuring"}
     MachineDevice:
       type: object
       required: [name, model, kind, in_ram, deployments]

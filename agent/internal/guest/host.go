@@ -125,8 +125,8 @@ func NewHost(cfg Config) *Host {
 func (h *Host) CheckConsent(client string) error {
 	switch {
 	case len(h.cfg.Command) == 0:
-		return &Error{NoComfyUI, fmt.Sprintf("%s has no ComfyUI for direct jobs; share it from its ComfyUI's distorch "+
-			"tab, or set agent.direct_jobs.command there", h.cfg.NodeName)}
+		return &Error{NoComfyUI, fmt.Sprintf(`%s has no ComfyUI for direct jobs; click "Install ComfyUI" there, `+
+			"or set its agent.direct_jobs.comfyui", h.cfg.NodeName)}
 	case client == "" || !slices.Contains(h.cfg.Clients, client):
 		return &Error{NotAllowed, fmt.Sprintf(`%s does not allow jobs from the client %.80q; click "Allow ComfyUI jobs" `+
 			"there, or add the client to its agent.direct_jobs.clients", h.cfg.NodeName, client)}

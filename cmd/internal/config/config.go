@@ -259,10 +259,11 @@ type DirectJobs struct {
 	// installs it with PyTorch in ~/distorch-python before it starts. "Install ComfyUI" sets it.
 	ComfyUI string `mapstructure:"comfyui"`
 	// Node packs for that ComfyUI, each as `https://HOST/OWNER/REPOSITORY@COMMIT` or as the Registry's
-	// `ID@VERSION#DIGEST`. Jobs may use their nodes. A pack can run any code here. "Add node packs" sets it.
+	// `ID@VERSION#DIGEST`. A git submodule follows its pack as `;FOLDER=https://HOST/OWNER/REPOSITORY@COMMIT`.
+	// Jobs may use their nodes. A pack can run any code here. "Add node packs" sets it.
 	Packs []string `mapstructure:"packs"`
-	// Names of the clients that may send direct jobs to this node. If empty, no client may. The button
-	// "Allow ComfyUI jobs" sets it.
+	// Names of the clients that may send direct jobs to this node. If empty, the node takes no queued prompts.
+	// The button "Allow ComfyUI jobs" sets it.
 	Clients []string `mapstructure:"clients"`
 	// Let those clients' jobs use the nodes of all installed packs, and compilers. Anyone who can use their
 	// ComfyUI may then be able to run any code here, and read your files. "Allow all installed nodes" sets it.

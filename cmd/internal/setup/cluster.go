@@ -202,6 +202,10 @@ func summariseNode(n *pb.NodeStatus) flow.Node {
 	node := flow.Node{Name: r.GetName(), Version: r.GetVersion(), CannotHelp: condition != "" && condition != problems.Paused}
 	// The record of a PC that is off stays until its lease expires.
 	node.IsAbsent = n.GetSigns().GetHeartbeat() == "silent" && !node.CannotHelp
+	if problems.CompareProtocol(r) == nil { // Otherwise the fix is an upgrade.
+		node.LacksComfyUI = !r.GetDirectJobs().GetHasCommand()
+		node.RefusesJobs = !slices.Contains(r.GetDirectJobs().GetClients(), clientName)
+	}
 	if p := r.GetPause(); p != nil {
 		node.IsPaused = true
 		node.IsPausedForGame = p.Cause == pausefile.CauseGPUBusy

@@ -32,6 +32,7 @@ func TestConsentToDirectJobs(t *testing.T) {
 		u = pc.open(current)
 		expect(u, true, false)
 		u.click("Not now", screen.Ready, "no access to this PC's images")
+		u.see(screen.Ready, "takes no queued prompts until you click")
 		u.Close()
 		u = pc.open(current)
 		expect(u, false, false)

@@ -45,8 +45,9 @@ type fakeState struct {
 	allowsAllNodes     bool // the same
 	hasJobSetting      bool
 
-	comfyUIs survey
-	recipeID string // of the latest child
+	comfyUIs    survey
+	surveyError error
+	recipeID    string // of the latest child
 
 	isFrozen       bool // the child does not answer at all
 	isUnregistered bool // the child answers only its health endpoint
@@ -157,7 +158,8 @@ func (p *fakePC) installTorch(context.Context, func(screen.Progress)) error {
 }
 
 func (p *fakePC) surveyComfyUIs(context.Context, *ComfyUI) (survey, error) {
-	return p.get().comfyUIs, nil
+	s := p.get()
+	return s.comfyUIs, s.surveyError
 }
 
 func (p *fakePC) planComfyUI(context.Context) ([]string, error) { return p.get().torchPlan, nil }

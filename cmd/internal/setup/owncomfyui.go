@@ -5,6 +5,7 @@ package setup
 
 import (
 	"context"
+	"errors"
 	"maps"
 	"slices"
 	"strings"
@@ -30,6 +31,8 @@ type survey struct {
 	owners pytorch.Offer   // of the owner's ComfyUI
 	// hasOldPack is true until the agent has given own the running program's node pack.
 	hasOldPack bool
+	// obstacle is a sentence with the fix if the first PC answers, but has reported no ComfyUI that distorch can install.
+	obstacle string
 }
 
 // isOwnInUse reports whether the installed recipe has the owner's consent.
@@ -43,8 +46,8 @@ func (v survey) findMissingPacks(stored storedState) (lacksInstallable, lacksAny
 		return !isOwnInUse && slices.ContainsFunc(names, func(own string) bool { return strings.EqualFold(own, name) })
 	}
 	for _, pack := range v.sender.Packs {
-		isInstalled := isOwnInUse && slices.Contains(v.own.Packs, pack) && v.own.Skipped[pack.Folder()] == ""
-		if !isInstalled && !ownerHas(pack.Folder()) && !ownerHas(v.sender.Names[pack]) {
+		isInstalled := isOwnInUse && slices.ContainsFunc(v.own.Packs, pack.Equal) && v.own.Skipped[pack.Folder()] == ""
+		if !isInstalled && !ownerHas(pack.Folder()) && !ownerHas(v.sender.Names[pack.Folder()]) {
 			return true, true
 		}
 	}
@@ -59,12 +62,16 @@ func (v survey) compare(stored storedState) (own flow.OwnComfyUI) {
 	if v.isOwnInUse(stored) {
 		own = flow.OwnComfyUI{Version: v.own.Version, HasPacks: v.own.HasPacks(), Warnings: slices.Sorted(maps.Values(v.own.Skipped))}
 	}
+	lacksComfyUI := own.Version == "" && (!stored.ComfyUI.canRunJobs() || v.owners.Refusal != "")
 	if v.sender.Version == "" {
+		if lacksComfyUI {
+			own.Obstacle = v.obstacle
+		}
 		return own
 	}
 	_, own.LacksPacks = v.findMissingPacks(stored)
 	if own.Version == "" {
-		own.IsOutdated = !stored.ComfyUI.canRunJobs() || v.owners.Refusal != ""
+		own.IsOutdated = lacksComfyUI
 	} else {
 		own.IsOutdated = own.Version != v.sender.Version || own.HasPacks && v.own.ID() != v.sender.ID() || v.hasOldPack
 	}
@@ -80,6 +87,9 @@ func (m *manager) takeSurvey(ctx context.Context) survey {
 	if err != nil {
 		m.log.Debug("cannot read the other machine's version of ComfyUI", "error", err)
 		found.sender = m.survey.sender
+	}
+	if cause, isUnusable := errors.AsType[recipe.ReportError](err); isUnusable {
+		found.obstacle = toSentence(cause.Error())
 	}
 	if ctx.Err() == nil {
 		m.survey = found

@@ -148,3 +148,47 @@ func TestAgentGetsOnlyTheConsentedRecipe(t *testing.T) {
 		})
 	}
 }
+
+func TestScreenExplainsWhyComfyUICannotBeInstalled(t *testing.T) {
+	simulate(t, fakeState{inviters: onlyDen, torchPlan: []string{"3 GB"}, gpus: []string{"RTX 3060"}}, func(t *testing.T, pc *fakePC) {
+		report := func(reported *pb.ClientComfyUI) {
+			pc.set(func(s *fakeState) { s.comfyUIs.sender, s.surveyError = recipe.ReadReport(reported) })
+		}
+		report(nil)
+		u := pc.open(nil)
+		u.click("Share this GPU", screen.Confirming, "")
+		u.click("The digits match", screen.Consent, "start ComfyUI there, with the same version of distorch")
+		report(&pb.ClientComfyUI{Version: "0.33.0"})
+		u.click("Install PyTorch", screen.Ready, "version 0.33.0 of ComfyUI cannot run jobs; use 0.48 or newer")
+		report(&pb.ClientComfyUI{Version: "0.50.0"})
+		requireEqual(t, "problems", len(u.see(screen.Ready, "so it takes no queued prompts").Screen.Problems), 0)
+	})
+}
+
+func TestFirstPCNamesTheNextClick(t *testing.T) {
+	for want, jobs := range map[string]*pb.DirectJobs{
+		` attic takes no queued prompts until you click "Install ComfyUI" there.`:    nil,
+		` attic takes no queued prompts until you click "Allow ComfyUI jobs" there.`: {HasCommand: true, Clients: []string{"other"}},
+		"": {HasCommand: true, Clients: []string{clientName}},
+	} {
+		list := &pb.ListNodesResponse{Nodes: []*pb.NodeStatus{{Record: &pb.NodeRecord{Name: "den"}}, {Record: &pb.NodeRecord{Name: "attic", DirectJobs: jobs}}}}
+		s := flow.Describe(flow.Facts{Role: flow.First, Child: flow.Child{Cluster: summariseCluster(list, "den", 0)}})
+		requireEqual(t, "the text", s.Text, "Press Run as usual."+want)
+	}
+}
+
+func TestNewPairingEndsTheConsentToPacks(t *testing.T) {
+	simulate(t, fakeState{inviters: onlyDen}, func(t *testing.T, pc *fakePC) {
+		pc.report("0.50.0", newListedPack("gguf", "1.0.0"))
+		u := pc.open(nil)
+		u.click("Share this GPU", screen.Confirming, "")
+		u.click("The digits match", screen.Ready, "until you add them")
+		u.click("Add node packs", screen.Consent, "")
+		u.click("Install and allow these packs", screen.Ready, "own ComfyUI")
+		pc.set(func(s *fakeState) { s.membership, s.isUnregistered = "", true }) // as after `distorch leave`
+		u.see(screen.Waiting, "")
+		u.click("Pair again", screen.Confirming, "")
+		pc.set(func(s *fakeState) { s.isUnregistered = false })
+		u.click("The digits match", screen.Ready, "until you add them")
+	})
+}

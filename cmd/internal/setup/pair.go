@@ -130,7 +130,7 @@ func (m *manager) shareWith(address string) func(context.Context) error {
 		}
 		err = m.store(func(s *storedState) {
 			s.Role, s.Inviter, s.HasPeers = flow.Second, inviter, true
-			s.JobConsent, s.AllowsAllNodes = "", false
+			s.JobConsent, s.AllowsAllNodes, s.RecipeID = "", false, ""
 		})
 		if err != nil {
 			return err

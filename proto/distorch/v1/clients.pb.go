@@ -149,10 +149,11 @@ func (x *ClientComfyUI) GetPacks() []*ClientPack {
 // ClientPack is a node pack of a client's ComfyUI.
 type ClientPack struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`         // of its folder
-	Source        string                 `protobuf:"bytes,2,opt,name=source,proto3" json:"source,omitempty"`     // a git repository's https address, or an id in Comfy's Registry; empty: not known
-	Revision      string                 `protobuf:"bytes,3,opt,name=revision,proto3" json:"revision,omitempty"` // the commit, or the Registry's version
-	Digest        string                 `protobuf:"bytes,4,opt,name=digest,proto3" json:"digest,omitempty"`     // SHA-256 of its Python files, in hex
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`             // of its folder
+	Source        string                 `protobuf:"bytes,2,opt,name=source,proto3" json:"source,omitempty"`         // a git repository's https address, or an id in Comfy's Registry; empty: not known
+	Revision      string                 `protobuf:"bytes,3,opt,name=revision,proto3" json:"revision,omitempty"`     // the commit, or the Registry's version
+	Digest        string                 `protobuf:"bytes,4,opt,name=digest,proto3" json:"digest,omitempty"`         // SHA-256 of its Python files, in hex
+	Submodules    []*ClientSubmodule     `protobuf:"bytes,5,rep,name=submodules,proto3" json:"submodules,omitempty"` // those that are checked out, including nested ones
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -215,6 +216,74 @@ func (x *ClientPack) GetDigest() string {
 	return ""
 }
 
+func (x *ClientPack) GetSubmodules() []*ClientSubmodule {
+	if x != nil {
+		return x.Submodules
+	}
+	return nil
+}
+
+// ClientSubmodule is a git submodule of a node pack.
+type ClientSubmodule struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Path          string                 `protobuf:"bytes,1,opt,name=path,proto3" json:"path,omitempty"`         // from the pack's folder, with slashes
+	Source        string                 `protobuf:"bytes,2,opt,name=source,proto3" json:"source,omitempty"`     // its repository's https address; empty: not known
+	Revision      string                 `protobuf:"bytes,3,opt,name=revision,proto3" json:"revision,omitempty"` // the commit
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ClientSubmodule) Reset() {
+	*x = ClientSubmodule{}
+	mi := &file_distorch_v1_clients_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ClientSubmodule) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ClientSubmodule) ProtoMessage() {}
+
+func (x *ClientSubmodule) ProtoReflect() protoreflect.Message {
+	mi := &file_distorch_v1_clients_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ClientSubmodule.ProtoReflect.Descriptor instead.
+func (*ClientSubmodule) Descriptor() ([]byte, []int) {
+	return file_distorch_v1_clients_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *ClientSubmodule) GetPath() string {
+	if x != nil {
+		return x.Path
+	}
+	return ""
+}
+
+func (x *ClientSubmodule) GetSource() string {
+	if x != nil {
+		return x.Source
+	}
+	return ""
+}
+
+func (x *ClientSubmodule) GetRevision() string {
+	if x != nil {
+		return x.Revision
+	}
+	return ""
+}
+
 var File_distorch_v1_clients_proto protoreflect.FileDescriptor
 
 const file_distorch_v1_clients_proto_rawDesc = "" +
@@ -227,13 +296,20 @@ const file_distorch_v1_clients_proto_rawDesc = "" +
 	"\acomfyui\x18\x04 \x01(\v2\x1a.distorch.v1.ClientComfyUIR\acomfyui\"X\n" +
 	"\rClientComfyUI\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\tR\aversion\x12-\n" +
-	"\x05packs\x18\x02 \x03(\v2\x17.distorch.v1.ClientPackR\x05packs\"l\n" +
+	"\x05packs\x18\x02 \x03(\v2\x17.distorch.v1.ClientPackR\x05packs\"\xaa\x01\n" +
 	"\n" +
 	"ClientPack\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06source\x18\x02 \x01(\tR\x06source\x12\x1a\n" +
 	"\brevision\x18\x03 \x01(\tR\brevision\x12\x16\n" +
-	"\x06digest\x18\x04 \x01(\tR\x06digestB;Z9github.com/distorch/distorch/proto/distorch/v1;distorchv1b\x06proto3"
+	"\x06digest\x18\x04 \x01(\tR\x06digest\x12<\n" +
+	"\n" +
+	"submodules\x18\x05 \x03(\v2\x1c.distorch.v1.ClientSubmoduleR\n" +
+	"submodules\"Y\n" +
+	"\x0fClientSubmodule\x12\x12\n" +
+	"\x04path\x18\x01 \x01(\tR\x04path\x12\x16\n" +
+	"\x06source\x18\x02 \x01(\tR\x06source\x12\x1a\n" +
+	"\brevision\x18\x03 \x01(\tR\brevisionB;Z9github.com/distorch/distorch/proto/distorch/v1;distorchv1b\x06proto3"
 
 var (
 	file_distorch_v1_clients_proto_rawDescOnce sync.Once
@@ -247,20 +323,22 @@ func file_distorch_v1_clients_proto_rawDescGZIP() []byte {
 	return file_distorch_v1_clients_proto_rawDescData
 }
 
-var file_distorch_v1_clients_proto_msgTypes = make([]protoimpl.MessageInfo, 3)
+var file_distorch_v1_clients_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
 var file_distorch_v1_clients_proto_goTypes = []any{
-	(*ClientMachine)(nil), // 0: distorch.v1.ClientMachine
-	(*ClientComfyUI)(nil), // 1: distorch.v1.ClientComfyUI
-	(*ClientPack)(nil),    // 2: distorch.v1.ClientPack
+	(*ClientMachine)(nil),   // 0: distorch.v1.ClientMachine
+	(*ClientComfyUI)(nil),   // 1: distorch.v1.ClientComfyUI
+	(*ClientPack)(nil),      // 2: distorch.v1.ClientPack
+	(*ClientSubmodule)(nil), // 3: distorch.v1.ClientSubmodule
 }
 var file_distorch_v1_clients_proto_depIdxs = []int32{
 	1, // 0: distorch.v1.ClientMachine.comfyui:type_name -> distorch.v1.ClientComfyUI
 	2, // 1: distorch.v1.ClientComfyUI.packs:type_name -> distorch.v1.ClientPack
-	2, // [2:2] is the sub-list for method output_type
-	2, // [2:2] is the sub-list for method input_type
-	2, // [2:2] is the sub-list for extension type_name
-	2, // [2:2] is the sub-list for extension extendee
-	0, // [0:2] is the sub-list for field type_name
+	3, // 2: distorch.v1.ClientPack.submodules:type_name -> distorch.v1.ClientSubmodule
+	3, // [3:3] is the sub-list for method output_type
+	3, // [3:3] is the sub-list for method input_type
+	3, // [3:3] is the sub-list for extension type_name
+	3, // [3:3] is the sub-list for extension extendee
+	0, // [0:3] is the sub-list for field type_name
 }
 
 func init() { file_distorch_v1_clients_proto_init() }
@@ -274,7 +352,7 @@ func file_distorch_v1_clients_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_distorch_v1_clients_proto_rawDesc), len(file_distorch_v1_clients_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   3,
+			NumMessages:   4,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

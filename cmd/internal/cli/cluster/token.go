@@ -146,7 +146,7 @@ func (v tokenView) write(stdout, stderr io.Writer) (err error) {
 	case v.Coordinator:
 		_, err = fmt.Fprintf(stderr, hint, v.File, "distorch coordinator --join-file "+name+" --address ITS-ADDRESS")
 	default:
-		_, err = fmt.Fprintf(stderr, hint, v.File, cmdutil.AgentJoinCommand(name)+"\n"+cmdutil.ComfyUIHint)
+		_, err = fmt.Fprintf(stderr, hint, v.File, cmdutil.AgentJoinCommand(name)+"\n"+cmdutil.ComfyUIHint+"\n"+cmdutil.GuestHint)
 	}
 	return err
 }

@@ -28,10 +28,12 @@ func AddModelFlags(flags *pflag.FlagSet, what string) {
 	config.Flag(flags, "comfyui", "models.comfyui", "ComfyUI's `folder`; distorch uses its models, those in its extra_model_paths.yaml, and its Python (default without --models: the ComfyUI that is found)")
 }
 
-// Texts about --comfyui in suggested commands.
+// Texts about ComfyUI in suggested commands.
 const (
 	ComfyUIExample = "~/ComfyUI"
 	ComfyUIHint    = "(--comfyui finds the GPU's PyTorch; leave it out if that PC has no ComfyUI)"
+	// GuestHint follows the command with which another machine joins.
+	GuestHint = "To let it take ComfyUI's queued prompts, then run `distorch comfy guest CLIENT` there."
 )
 
 // AgentJoinCommand returns the command with which another machine joins by a token file.

@@ -27,7 +27,8 @@ func newComfyGuest(env *cmdutil.Env) *cobra.Command {
 		Long: `Run it on a machine with an agent, as the agent's user. It lists the version of ComfyUI
 that CLIENT has reported, and prints the settings with which the agent runs that
 client's jobs. CLIENT is the name of its token. The default is that of a PC that was
-paired in ComfyUI's tab.
+paired in ComfyUI's tab. A machine takes none of a client's queued prompts until it
+has a ComfyUI, and allows that client.
 
 The list ends with its ID. With --confirm and that ID, the command installs the list
 into ~/distorch-python, unless the client has changed it. It never changes a ComfyUI

@@ -27,6 +27,8 @@ type OwnComfyUI struct {
 	IsOutdated bool   // distorch could install a ComfyUI where none runs jobs, or could update its own
 	LacksPacks bool   // the first PC has a node pack that jobs cannot use here
 	Warnings   []string
+	// Obstacle is a sentence with the fix if no ComfyUI runs jobs here, and the first PC's cannot be installed.
+	Obstacle string
 }
 
 // Proposal is an installation of ComfyUI that waits for the owner's consent.
@@ -54,7 +56,8 @@ func offerOwnComfyUI(s screen.Screen, f Facts) screen.Screen {
 		s.Text += " ComfyUI differs from that of " + first + ", so some workflows cannot use it."
 		offers = append(offers, primaryButton(ReviewComfyUI, "Update ComfyUI"))
 	case own.IsOutdated:
-		s.Text += " This PC has no ComfyUI that can run jobs for " + first + "."
+		s.Text = "This PC has no ComfyUI that can run jobs for " + first + `, so it takes no queued prompts until you click "` +
+			installComfyUILabel + `". ` + s.Text
 		offers = append(offers, primaryButton(ReviewComfyUI, installComfyUILabel))
 	}
 	if own.LacksPacks && !(own.HasPacks && own.IsOutdated) {
@@ -67,7 +70,15 @@ func offerOwnComfyUI(s screen.Screen, f Facts) screen.Screen {
 		s.Actions = append(s.Actions, button(DeleteComfyUI, "Delete distorch's ComfyUI"))
 	}
 	addWarnings(&s, own.Warnings)
+	warnOfObstacle(&s, f)
 	return s
+}
+
+// warnOfObstacle explains why a screen does not offer the ComfyUI that this PC lacks.
+func warnOfObstacle(s *screen.Screen, f Facts) {
+	if f.OwnComfyUI.Obstacle != "" {
+		addWarning(s, "This PC takes no queued prompts without ComfyUI, and cannot install one yet.", f.OwnComfyUI.Obstacle)
+	}
 }
 
 // describeProposal returns the consent to an installation of ComfyUI.

@@ -173,10 +173,11 @@ func describeInstallation(f Facts) screen.Screen {
 	s := newScreen(screen.Consent, "This PC needs PyTorch", "The PCs are paired. To run models here, distorch downloads and installs:", primaryButton(InstallTorch, "Install PyTorch"), removeButton)
 	if id := d.Proposal.RecipeID; id != "" {
 		s = newScreen(screen.Consent, "This PC needs ComfyUI", "The PCs are paired. "+describeJobs(f)+
-			` "Install PyTorch" omits ComfyUI and its jobs. To run models here, distorch downloads and installs:`,
+			` "Install PyTorch" omits ComfyUI, so this PC then takes no queued prompts. To run models here, distorch downloads and installs:`,
 			primaryButton(InstallComfyUI+":"+id, installComfyUILabel), button(InstallTorch, "Install PyTorch"), removeButton)
 	}
 	s.Items = d.Items
+	warnOfObstacle(&s, f)
 	return s
 }
 

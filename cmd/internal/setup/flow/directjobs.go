@@ -32,6 +32,9 @@ func offerDirectJobs(s screen.Screen, f Facts) screen.Screen {
 	if !f.CanRunJobs {
 		return s
 	}
+	if f.JobConsent != Allowed && (f.OwnComfyUI.Version != "" || !f.OwnComfyUI.IsOutdated) {
+		s.Text = `This PC takes no queued prompts until you click "` + allowJobsLabel + `". ` + s.Text
+	}
 	s.Text += " " + describeJobs(f)
 	switch {
 	case f.AllowsAllNodes && f.HasAllNodesSetting:

@@ -111,6 +111,8 @@ type Node struct {
 	Problems      []screen.Problem
 	// IsPausedForGame is true if the cause of the automatic pause is a busy GPU.
 	IsPausedForGame bool
+	// LacksComfyUI and RefusesJobs are the causes for which a sharing PC takes no queued prompts.
+	LacksComfyUI, RefusesJobs bool
 }
 
 // Cluster is the result of the last poll.

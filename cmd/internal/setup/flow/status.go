@@ -87,7 +87,23 @@ func describeFirst(f Facts) screen.Screen {
 		}
 		return newScreen(screen.Waiting, "No other PC can help right now", text, add)
 	}
-	return newScreen(screen.Ready, "Your PCs are ready", "Press Run as usual.", add)
+	return newScreen(screen.Ready, "Your PCs are ready", "Press Run as usual."+describeNextClicks(c.Others), add)
+}
+
+// describeNextClicks returns a sentence for each connected PC that takes no queued prompts. Each begins with a space.
+func describeNextClicks(nodes []Node) string {
+	var text strings.Builder
+	for _, n := range nodes {
+		if n.IsAbsent || !n.LacksComfyUI && !n.RefusesJobs {
+			continue
+		}
+		label := allowJobsLabel
+		if n.LacksComfyUI {
+			label = installComfyUILabel
+		}
+		text.WriteString(" " + n.Name + ` takes no queued prompts until you click "` + label + `" there.`)
+	}
+	return text.String()
 }
 
 // addNodes adds this PC's problems. On the first PC it also lists the others, with the cause if one cannot help.

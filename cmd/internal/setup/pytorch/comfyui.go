@@ -40,6 +40,8 @@ type ComfyUI struct {
 	UsesCPU bool              `json:"uses_cpu"`
 	// OwnPackDigest identifies the copy of distorch's node pack.
 	OwnPackDigest string `json:"own_pack_digest"`
+	// NeedsRetry is true if the agent has installed it from its settings, and a pack's download may succeed later.
+	NeedsRetry bool `json:"needs_retry,omitempty"`
 
 	environment string // the folder of the PyTorch that it uses
 }
@@ -132,7 +134,9 @@ func (p Plan) buildComfyUI(ctx context.Context, c *ComfyUI, report func(screen.P
 	history := &historyCheck{plan: p}
 	for i, pack := range c.Packs {
 		report(screen.Progress{Done: int64(i), Total: int64(len(c.Packs)), Text: "Downloading " + pack.Folder()})
-		if err := c.skipIfUnusable(pack, p.downloadPack(ctx, pack, c.packFolder(pack.Folder()), history)); err != nil {
+		err := p.downloadPack(ctx, pack, c.packFolder(pack.Folder()), history)
+		c.NeedsRetry = c.NeedsRetry || p.isFromSettings() && errors.Is(err, errTemporary)
+		if err := c.skipIfUnusable(pack, err); err != nil {
 			return err
 		}
 	}

@@ -4,6 +4,7 @@
 package pytorch
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"errors"
@@ -17,7 +18,7 @@ import (
 
 const (
 	gitHubAPI = "https://api.github.com"
-	// verifiedDir has an empty file for each verified commit, because the API allows only 60 requests an hour.
+	// verifiedDir has an empty file for each successful check, because the API allows only 60 requests an hour.
 	verifiedDir = ownerDir + "/verified-commits"
 )
 
@@ -33,22 +34,38 @@ type historyCheck struct {
 // verify returns errForeignCommit for a pack on GitHub whose commit is not in its default branch's history.
 func (h *historyCheck) verify(ctx context.Context, pack recipe.Pack) error {
 	repository := pack.GitHubRepository()
-	marker := fmt.Sprintf("%x", sha256.Sum256([]byte(repository+"@"+pack.Revision)))
-	folder := h.plan.path(verifiedDir)
-	if repository == "" || exists(folder, marker) {
+	if repository == "" {
 		return nil
 	}
-	if h.isRateLimited {
+	return h.verifyOnce(pack, "", func() error {
+		var comparison struct{ Status string }
+		address := fmt.Sprintf("%s/repos/%s/compare/HEAD...%s?per_page=1", gitHubAPI, repository, pack.Revision)
+		err := h.plan.readAnswer(ctx, address, fetch.AllHosts, &comparison)
+		if err != nil && !errors.Is(err, fetch.ErrNotFound) { // Commits without a common ancestor are not found.
+			return err
+		}
+		if comparison.Status != "behind" && comparison.Status != "identical" {
+			return errForeignCommit
+		}
+		return nil
+	})
+}
+
+// verifyOnce runs a check of a pack's commit, unless it has succeeded before. subject distinguishes the checks of one
+// commit. After GitHub's rate limit is reached, no further check runs for a pack there.
+func (h *historyCheck) verifyOnce(pack recipe.Pack, subject string, check func() error) error {
+	repository := pack.GitHubRepository()
+	marker := fmt.Sprintf("%x", sha256.Sum256([]byte(cmp.Or(repository, pack.Source)+"@"+pack.Revision+subject)))
+	folder := h.plan.path(verifiedDir)
+	if exists(folder, marker) {
+		return nil
+	}
+	if h.isRateLimited && repository != "" {
 		return fetch.ErrRateLimited
 	}
-	var comparison struct{ Status string }
-	err := h.plan.readAnswer(ctx, fmt.Sprintf("%s/repos/%s/compare/HEAD...%s?per_page=1", gitHubAPI, repository, pack.Revision), &comparison)
-	h.isRateLimited = errors.Is(err, fetch.ErrRateLimited)
-	if err != nil && !errors.Is(err, fetch.ErrNotFound) { // Commits without a common ancestor are not found.
+	if err := check(); err != nil {
+		h.isRateLimited = h.isRateLimited || repository != "" && errors.Is(err, fetch.ErrRateLimited)
 		return err
-	}
-	if comparison.Status != "behind" && comparison.Status != "identical" {
-		return errForeignCommit
 	}
 	return errors.Join(os.MkdirAll(folder, 0o755), os.WriteFile(filepath.Join(folder, marker), nil, 0o644))
 }

@@ -39,6 +39,9 @@ type unusableError string
 
 func (e unusableError) Error() string { return string(e) }
 
+// errTemporary accompanies an unusableError that another attempt may not have.
+var errTemporary = errors.New("temporary failure")
+
 // skipIfUnusable leaves a pack out if err is an unusableError. It returns any other error.
 func (c *ComfyUI) skipIfUnusable(pack recipe.Pack, err error) error {
 	cause, isUnusable := errors.AsType[unusableError](err)
@@ -56,8 +59,30 @@ func (c ComfyUI) listKeptPacks() []recipe.Pack {
 	return slices.DeleteFunc(slices.Clone(c.Packs), func(pack recipe.Pack) bool { return c.Skipped[pack.Folder()] != "" })
 }
 
-// downloadPack unpacks a pack into a new folder, and verifies its digest and its origin. None of its code runs.
+// downloadPack unpacks a pack and its submodules into a new folder, and verifies their digest and their origins. None
+// of their code runs.
 func (p Plan) downloadPack(ctx context.Context, pack recipe.Pack, folder string, history *historyCheck) error {
+	if err := p.downloadSource(ctx, pack, folder, history); err != nil {
+		return p.explainDownload(ctx, err)
+	}
+	for _, s := range pack.Submodules {
+		err := p.explainDownload(ctx, p.downloadSubmodule(ctx, pack, s, folder, history))
+		if cause, isUnusable := errors.AsType[unusableError](err); isUnusable {
+			return errors.Join(unusableError(fmt.Sprintf("has the git submodule %s, which %s", s.Path, cause)), err)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	digest, err := digestPack(os.DirFS(folder))
+	if err == nil && pack.Digest != "" && digest != pack.Digest {
+		return unusableError("differs from its source, through local changes; " + sendersFix)
+	}
+	return err
+}
+
+// downloadSource unpacks the archive of one repository or Registry version, and verifies its origin.
+func (p Plan) downloadSource(ctx context.Context, pack recipe.Pack, folder string, history *historyCheck) error {
 	address, err := p.findArchive(ctx, pack)
 	if err == nil {
 		err = p.downloadArchive(ctx, address, p.packScope, folder, pack.IsFromGit())
@@ -65,11 +90,22 @@ func (p Plan) downloadPack(ctx context.Context, pack recipe.Pack, folder string,
 	if err == nil {
 		err = history.verify(ctx, pack)
 	}
+	return err
+}
+
+// explainDownload converts an error that concerns only one pack to an unusableError. err may be nil.
+func (p Plan) explainDownload(ctx context.Context, err error) error {
+	retry := "add the packs again"
+	if p.isFromSettings() {
+		retry = "restart the agent"
+	}
 	switch {
+	case errors.Is(err, errUnpinned):
+		return unusableError("has another address or commit than the pack's commit records; " + sendersFix)
 	case errors.Is(err, errForeignCommit):
 		return unusableError("has a commit that is not on its repository's default branch, and may be a fork's; " + sendersFix)
 	case errors.Is(err, fetch.ErrRateLimited):
-		return unusableError("could not be downloaded and verified within its server's rate limit; add the packs again in an hour")
+		return errors.Join(unusableError("could not be downloaded and verified within its server's rate limit; "+retry+" in an hour"), errTemporary)
 	case errors.Is(err, fetch.ErrPrivateHost):
 		return unusableError("is on a host in a private network; " + sendersFix)
 	case errors.Is(err, fetch.ErrNotFound):
@@ -79,25 +115,23 @@ func (p Plan) downloadPack(ctx context.Context, pack recipe.Pack, folder string,
 	case err != nil && (ctx.Err() != nil || isDiskFull(err)):
 		return err
 	case err != nil: // One unreachable server must not block all packs. Without a network, the next step fails.
-		return unusableError(fmt.Sprintf("could not be downloaded (%.200s); add the packs again later", err))
-	}
-	digest, err := digestPack(os.DirFS(folder))
-	if err == nil && pack.Digest != "" && digest != pack.Digest {
-		return unusableError("differs from its source, through local changes or git submodules; " + sendersFix)
+		return errors.Join(unusableError(fmt.Sprintf("could not be downloaded (%.200s); %s later", err, retry)), errTemporary)
 	}
 	return err
 }
 
+func isOnGitLab(pack recipe.Pack) bool { return strings.HasPrefix(pack.Source, "https://gitlab.") }
+
 // findArchive returns the address of a pack's zip archive. Gitea and Forgejo have GitHub's form.
 func (p Plan) findArchive(ctx context.Context, pack recipe.Pack) (string, error) {
-	if strings.HasPrefix(pack.Source, "https://gitlab.") {
+	if isOnGitLab(pack) {
 		return fmt.Sprintf("%s/-/archive/%s/%s.zip", pack.Source, pack.Revision, pack.Folder()), nil
 	}
 	if pack.IsFromGit() {
 		return fmt.Sprintf("%s/archive/%s.zip", pack.Source, pack.Revision), nil
 	}
 	var answer struct{ DownloadURL string }
-	if err := p.readAnswer(ctx, fmt.Sprintf("%s/nodes/%s/install?version=%s", registryAPI, pack.Source, url.QueryEscape(pack.Revision)), &answer); err != nil {
+	if err := p.readAnswer(ctx, fmt.Sprintf("%s/nodes/%s/install?version=%s", registryAPI, pack.Source, url.QueryEscape(pack.Revision)), fetch.AllHosts, &answer); err != nil {
 		return "", err
 	}
 	if !strings.HasPrefix(answer.DownloadURL, "https://") {
@@ -106,9 +140,9 @@ func (p Plan) findArchive(ctx context.Context, pack recipe.Pack) (string, error)
 	return answer.DownloadURL, nil
 }
 
-// readAnswer decodes the JSON of an API whose host the program fixes.
-func (p Plan) readAnswer(ctx context.Context, address string, answer any) error {
-	body, err := p.openURL(ctx, address, fetch.AllHosts)
+// readAnswer decodes the JSON of an API.
+func (p Plan) readAnswer(ctx context.Context, address string, scope fetch.Scope, answer any) error {
+	body, err := p.openURL(ctx, address, scope)
 	if err != nil {
 		return err
 	}

@@ -66,3 +66,27 @@ func TestOnlySettingsCanNameAPrivateHost(t *testing.T) {
 	p.packScope = fetch.AllHosts
 	expectSkipped(t, p, nil, pack)
 }
+
+func TestAgentRetriesOnlyItsOwnTemporaryFailures(t *testing.T) {
+	p, f := newFakePlan(t)
+	r := recipe.Recipe{Version: "0.50.0", Packs: []recipe.Pack{f.publishOnGitHub("github.com", "a", "behind")}}
+	start := func(wantNumber int, wantCause string) {
+		t.Helper()
+		c, err := ensureComfyUI(t.Context(), r, func() (Plan, error) { return p, nil }, ignoreProgress)
+		if got := c.Skipped["a"]; err != nil || c.Number != wantNumber || !strings.Contains(got, wantCause) || (got == "") != (wantCause == "") {
+			t.Fatalf("got %+v, %v", c, err)
+		}
+	}
+	// A retry may contact private hosts, which a consent on the screen does not allow.
+	must(t, p.InstallComfyUI(t.Context(), r, ignoreProgress))
+	start(1, "add the packs again in an hour")
+
+	must(t, DeleteComfyUI())
+	start(1, "restart the agent in an hour")
+	f.files.Delete("github.com/Comfy-Org/ComfyUI/archive/refs/tags/v0.50.0.zip")
+	start(1, "restart the agent in an hour")
+	f.publishComfyUI("0.50.0")
+	f.gitHubQuota.Store(1)
+	start(2, "")
+	start(2, "")
+}

@@ -34,24 +34,42 @@ type Pack struct {
 	Source   string `json:"source"`   // a git repository's https address, or an id in Comfy's Registry
 	Revision string `json:"revision"` // the commit, or the Registry's version
 	Digest   string `json:"digest"`   // SHA-256 of its Python files, in hex; optional beside a commit
+
+	Submodules []Submodule `json:"submodules,omitempty"` // sorted by their paths
 }
 
 // ParsePack reads the form of Pack.String. Its error continues a sentence that begins with the pack's name.
 func ParsePack(text string) (Pack, error) {
 	var p Pack
-	text, p.Digest, _ = strings.Cut(text, "#")
+	parts := strings.Split(text, ";")
+	for _, submodule := range parts[1:] {
+		folder, repository, _ := strings.Cut(submodule, "=")
+		source, revision, _ := strings.Cut(repository, "@")
+		p.addSubmodule(folder, source, revision)
+	}
+	text, p.Digest, _ = strings.Cut(parts[0], "#")
 	p.Source, p.Revision, _ = strings.Cut(text, "@")
 	p.Source = strings.TrimSuffix(p.Source, ".git")
 	if err := p.check(); err != nil {
 		return Pack{}, fmt.Errorf("%w; write https://HOST/OWNER/REPOSITORY@COMMIT, or ID@VERSION#DIGEST", err)
 	}
+	if err := p.checkSubmodules(); err != nil {
+		return Pack{}, fmt.Errorf("%w; append each submodule as ;FOLDER=https://HOST/OWNER/REPOSITORY@COMMIT", err)
+	}
 	return p, nil
 }
 
-// String returns SOURCE@REVISION#DIGEST.
+// String returns SOURCE@REVISION#DIGEST, followed by ;PATH=SOURCE@REVISION for each submodule.
 func (p Pack) String() string {
-	return strings.TrimSuffix(p.Source+"@"+p.Revision+"#"+p.Digest, "#")
+	parts := []string{strings.TrimSuffix(p.Source+"@"+p.Revision+"#"+p.Digest, "#")}
+	for _, s := range p.Submodules {
+		parts = append(parts, s.Path+"="+s.Repository().String())
+	}
+	return strings.Join(parts, ";")
 }
+
+// Equal reports whether two packs have the same sources and versions.
+func (p Pack) Equal(other Pack) bool { return p.String() == other.String() }
 
 // IsFromGit reports whether the source is a repository, instead of the Registry.
 func (p Pack) IsFromGit() bool { return addressPattern.MatchString(p.Source) }

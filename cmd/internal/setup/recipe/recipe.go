@@ -100,6 +100,9 @@ func (r Recipe) Items() []string {
 	items := []string{fmt.Sprintf("ComfyUI %s from %s, and its libraries from pypi.org", r.Version, Repository)}
 	for _, pack := range r.Packs {
 		items = append(items, pack.describe())
+		for _, s := range pack.Submodules {
+			items = append(items, fmt.Sprintf("The git submodule %s/%s from %s, commit %s", pack.Folder(), s.Path, s.Source, s.Revision))
+		}
 	}
 	return items
 }

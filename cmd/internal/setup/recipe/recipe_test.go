@@ -79,3 +79,47 @@ func TestIDCoversEveryPack(t *testing.T) {
 		t.Error("two packs got one folder")
 	}
 }
+
+func TestSubmodulesAreValidatedAndListed(t *testing.T) {
+	const address, noAddress, noFolder = "https://github.com/b/lib", "lib, which has no https address", "without a valid folder"
+	for _, c := range []struct{ path, source, revision, want string }{
+		{"lib", address + ".git", commit, ""},
+		{"lib", "", "", noAddress},
+		{"lib", "/home/me/lib", commit, noAddress},
+		{"lib", "--upload-pack=x", commit, noAddress},
+		{"lib", "https://192.0.2.1/b/lib", commit, noAddress},
+		{"lib", "registry-id", "1.0.0", noAddress},
+		{"lib", "https://raw.githubusercontent.com/b/lib", commit, "not a repository's"},
+		{"lib", address, "main", "no full commit"},
+		{"../lib", address, commit, noFolder},
+		{"/lib", address, commit, noFolder},
+		{`a\lib`, address, commit, noFolder},
+		{".git", address, commit, noFolder},
+		{"a,b;c", address, commit, noFolder},
+		{"LIB/_inner", address, commit, noFolder},
+	} {
+		reported := &pb.ClientPack{Name: "a", Source: "https://github.com/a/pack", Revision: commit, Digest: digest, Submodules: []*pb.ClientSubmodule{
+			{Path: "lib/_inner", Source: address, Revision: commit}, {Path: c.path, Source: c.source, Revision: c.revision},
+		}}
+		r, err := ReadReport(&pb.ClientComfyUI{Version: "0.50.0", Packs: []*pb.ClientPack{reported}})
+		if err != nil || !strings.Contains(r.Refusals["a"], c.want) || (len(r.Packs) == 1) != (c.want == "") {
+			t.Fatalf("%+v: got %+v, %v", c, r, err)
+		}
+		if c.want != "" {
+			if _, err := ParsePack(reported.Source + "@" + commit + ";lib/_inner=" + address + "@" + commit + ";" + c.path + "=" + c.source + "@" + c.revision); err == nil {
+				t.Errorf("%+v: it is valid as a setting", c)
+			}
+			continue
+		}
+		if items := r.Items(); len(items) != 4 || items[2] != "The git submodule pack/lib from "+address+", commit "+commit {
+			t.Errorf("the consent lists %q", items)
+		}
+		again, err := Parse(r.Version, r.ListPacks())
+		if err != nil || again.ID() != r.ID() {
+			t.Fatalf("its settings give %+v, %v", again, err)
+		}
+		if again.Packs[0].Submodules[0].Revision = digest; again.ID() == r.ID() {
+			t.Error("the ID must depend on the submodules")
+		}
+	}
+}
