@@ -102,11 +102,22 @@ func emptyMachine(name, id, address string) Machine {
 	return Machine{Name: name, ID: id, Address: address, Devices: []Device{}, UnusedGPUs: []UnusedGPU{}, Deployments: []string{}, Quarantines: []string{}}
 }
 
+func describeDirectJobs(jobs *pb.DirectJobs) string {
+	switch {
+	case !jobs.GetHasCommand():
+		return "no_comfyui"
+	case len(jobs.GetClients()) == 0:
+		return "not_allowed"
+	}
+	return "accepted"
+}
+
 func newMachine(in Input, r *pb.NodeRecord, tenants []tenant) Machine {
 	id, sample := r.GetId(), in.Samples[r.GetId()]
 	m := emptyMachine(r.GetName(), id, r.GetAddress())
 	m.State, m.Hardware = stateOf(in, r), hardware(r.GetDevices())
 	m.Version, m.Platform, m.Engine, m.Labels = r.GetVersion(), r.GetPlatform(), r.GetEngine(), r.GetLabels()
+	m.DirectJobs = describeDirectJobs(r.GetDirectJobs())
 	m.addProblems(in, r)
 	m.NIC, m.RAM = networkRate(in.State, id), ramMemory(r, tenants, sample)
 	for _, d := range r.GetDevices() {

@@ -329,3 +329,15 @@ func TestMemoryOfARemovedDeploymentGetsNoOtherOwner(t *testing.T) {
 	}
 	expect("wan 16 (16 used), reserve 2, free 6; agent 16, reserve 2, free 6") // memory that is never freed stays visible
 }
+
+func TestMachineShowsWhetherItTakesJobs(t *testing.T) {
+	for want, jobs := range map[string]*pb.DirectJobs{
+		"no_comfyui": nil, "not_allowed": {HasCommand: true}, "accepted": {HasCommand: true, Clients: []string{"den"}},
+	} {
+		in := newInput("a")
+		in.State.Nodes["a"].Value.DirectJobs = jobs
+		if got := Build(in).Machines[0].DirectJobs; got != want {
+			t.Errorf("got %s, want %s", got, want)
+		}
+	}
+}

@@ -64,6 +64,8 @@ type Machine struct {
 	Quarantines []string          `json:"quarantines"`         // reasons
 	Condition   string            `json:"condition,omitempty"` // why it cannot help: see package problems
 	Problems    []Finding         `json:"problems,omitempty"`
+	// DirectJobs is no_comfyui, not_allowed, or accepted if any client may send jobs. It is empty while the machine is absent.
+	DirectJobs string `json:"direct_jobs,omitempty"`
 }
 
 // Device is a GPU or the processor of a machine.

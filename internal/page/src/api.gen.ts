@@ -746,6 +746,8 @@ export type Machine = {
   /** with stages or offloaded blocks on it */
   deployments: Array<string>;
   devices: Array<MachineDevice>;
+  /** whether it runs the direct jobs of any client; absent while it is missing or measuring */
+  direct_jobs?: "accepted" | "not_allowed" | "no_comfyui";
   engine?: string;
   /** its GPUs, such as 2 × RTX 4090, or CPU only */
   hardware?: string;

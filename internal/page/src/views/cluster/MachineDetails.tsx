@@ -11,6 +11,13 @@ import { labelOf } from "../deployment/common";
 import { Doctor } from "./Doctor";
 import { MemoryTable } from "./Memory";
 
+const NO_JOBS = "It takes no queued prompts from other PCs until you click";
+const DIRECT_JOBS = {
+  accepted: "Allowed",
+  not_allowed: `${NO_JOBS} "Allow ComfyUI jobs" there, or set agent.direct_jobs.clients.`,
+  no_comfyui: `${NO_JOBS} "Install ComfyUI" there, or run "distorch comfy guest" there.`,
+} as const;
+
 function describeDevice(device: MachineDevice): string {
   const flops = device.flops_per_second ?? 0;
   const speed = flops < 1e12 ? `${Math.round(flops / 1e9)}\u00a0GFLOP/s` : `${Math.round(flops / 1e12)}\u00a0TFLOP/s`;
@@ -33,6 +40,7 @@ export function MachineDetails({ machine }: { machine: Machine }) {
     [machine.state === "missing" ? "Last address" : "Address", machine.address],
     ["Agent", machine.version && `${machine.version} on ${machine.platform}, engine ${machine.engine}`],
     ["Model files", machine.ram && String(machine.model_files)],
+    ["ComfyUI jobs", machine.direct_jobs && DIRECT_JOBS[machine.direct_jobs]],
     ["Labels", labels.join(", ")],
   ];
   return (
