@@ -146,11 +146,14 @@ etcd:
 # image              image with PyTorch, if none in image.pytorch is suitable
 # program            path of distorch in that image, if it has its own, such as a build with
 #                    RDMA; otherwise the chart copies the program there
-# directJobs.clients  names of the clients whose ComfyUI may send jobs to these nodes; needs `gpu`
+# directJobs.clients  names of the clients whose ComfyUI may send jobs to these nodes; needs `gpu`.
+#                    Without it, the nodes take none of a ComfyUI's queued prompts.
 # directJobs.comfyui  the release of ComfyUI for those jobs, such as "0.50.0". Each new pod
 #                    downloads it, and its own PyTorch, into $HOME/distorch-python.
 # directJobs.packs   node packs for it, as `distorch comfy guest CLIENT --packs` prints them.
 #                    Jobs may use their nodes. A pack can run any code in the pod.
+# directJobs.allNodes  true also allows compilers, and the nodes that run text as code. Those
+#                    clients can then run any code in the pod.
 # hostNetwork        true uses the node's own network, which is faster
 # graceSeconds       how long a terminating agent may take to hand over its work (default 600)
 # maxUnavailable     how many agents an upgrade replaces at once, as a number or a percentage (default 10%)

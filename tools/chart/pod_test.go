@@ -68,8 +68,8 @@ func checkYAML(t *testing.T, about string, got any, want string) {
 }
 
 func TestAgentsGetTheSettingsOfDirectJobs(t *testing.T) {
-	pack := "https://example.com/me/a@" + strings.Repeat("c", 40)
-	values := "agents: {a: {memory: 8Gi, gpu: {vendor: amd}, directJobs: {clients: [den, attic], comfyui: 0.50.0, packs: ['" + pack + "']}}}"
+	pack := "https://example.com/me/a@" + strings.Repeat("c", 40) + ";lib/b=https://example.com/me/b@" + strings.Repeat("b", 40)
+	values := "agents: {a: {memory: 8Gi, gpu: {vendor: amd}, directJobs: {allNodes: true, clients: [den, attic], comfyui: 0.50.0, packs: ['" + pack + "']}}}"
 	var got []string
 	for _, pod := range renderPods(t, cluster, load(t), values) {
 		for _, variable := range pod.Spec.Containers[0].Env {
@@ -78,7 +78,7 @@ func TestAgentsGetTheSettingsOfDirectJobs(t *testing.T) {
 			}
 		}
 	}
-	if want := "CLIENTS=den,attic COMFYUI=0.50.0 PACKS=" + pack; strings.Join(got, " ") != want {
+	if want := "CLIENTS=den,attic COMFYUI=0.50.0 PACKS=" + pack + " ALL_NODES=true"; strings.Join(got, " ") != want {
 		t.Errorf("got %q, want %s", got, want)
 	}
 }

@@ -145,6 +145,9 @@ spec:
 {{- with .packs }}
 - {name: DISTORCH_AGENT_DIRECT_JOBS_PACKS, value: {{ join "," . | quote }}}
 {{- end }}
+{{- if .allNodes }}
+- {name: DISTORCH_AGENT_DIRECT_JOBS_ALL_NODES, value: "true"}
+{{- end }}
 {{- end }}
 {{- if .agent.gpu }}
 # Python asks for both, and the image does not know this user.
