@@ -17,14 +17,18 @@ CODE = {name: f"{name}\r\n" for name in ("a/b.py", "a.py", "tests/c.py", ".hidde
 DIGEST = "51ab87dc46edde77e8f273ca3770f2e01114fd6e03fad3eb1c548515d0575232"
 
 
-def describe(files):
+def describe_pack(files):
     with tempfile.TemporaryDirectory() as folder:
         for name, text in {**CODE, **files}.items():
             path = pathlib.Path(folder, name)
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(text.encode())
             os.utime(path, (0, 0))
-        found = origins.describe_pack(folder)
+        return origins.describe_pack(folder)
+
+
+def describe(files):
+    found = describe_pack(files)
     return found["source"], found["revision"], found["digest"]
 
 
@@ -47,6 +51,17 @@ class Origins(unittest.TestCase):
     def test_a_pack_from_the_registry_has_its_id_and_version(self):
         project = '[tool.a]\nname = "b"\n[project]\nname = "Some-Pack"\nversion="1.2.3" # note\n[tool.c]\nversion = "9"'
         self.assertEqual(describe({".tracking": "", "pyproject.toml": project}), ("some-pack", "1.2.3", DIGEST))
+
+    def test_submodules_that_are_checked_out_are_reported(self):
+        files = {**make_config("https://example.com/me/a"), ".git/HEAD": COMMIT}
+        files[".gitmodules"] = '[submodule "b"]\r\n\tpath = lib/b\r\n[submodule "empty"]\r\n\tpath = empty\r\n'
+        files["lib/b/.git"] = "gitdir: ../../.git/modules/b\n"
+        files[".git/modules/b/config"] = '[remote "origin"]\n\turl = https://me:secret@example.com/me/b.git\n'
+        files[".git/modules/b/HEAD"] = "b" * 40
+        files["lib/b/.gitmodules"] = '[submodule "c"]\n\tpath = c\n'
+        files["lib/b/c/.git/config"] = '[remote "origin"]\n\turl = /home/me/c\n'
+        outer = {"path": "lib/b", "source": "https://example.com/me/b", "revision": "b" * 40}
+        self.assertEqual(describe_pack(files)["submodules"], [outer, {"path": "lib/b/c", "source": "", "revision": ""}])
 
     def test_other_origins_are_unknown(self):
         for files in ({}, {".tracking": ""}, {".git": "gitdir: .."}, make_config("/home/me/a"), make_config("-a")):

@@ -5,8 +5,10 @@
 
 from __future__ import annotations
 
+import itertools
 import pathlib
 import re
+from collections.abc import Iterator
 from typing import Any
 
 import nodes
@@ -17,6 +19,7 @@ from . import catalog, sources
 # These keep the report below the coordinator's limit.
 MAX_PACKS = 256
 MAX_CHARACTERS = 200
+MAX_SUBMODULES = 17  # One more than the other PC accepts, so that it can name the cause.
 REGISTRY_FILE = ".tracking"  # ComfyUI-Manager writes it into a pack from the Registry.
 # Matches an https or ssh remote. It captures no user name or password, because other PCs see the result.
 REMOTE = re.compile(
@@ -32,16 +35,38 @@ def describe_comfyui() -> dict[str, Any]:
     return {"version": versions.read_running(), "packs": [describe_pack(path) for path in paths[:MAX_PACKS]]}
 
 
-def describe_pack(path: str) -> dict[str, str]:
-    """Returns a pack's name, source, revision and digest. All but the name are empty if its origin is unknown."""
+def describe_pack(path: str) -> dict[str, Any]:
+    """Returns a pack's name, source, revision, digest and any submodules. An unknown origin leaves only the name."""
     folder = pathlib.Path(path)
+    submodules = []
     try:
         source, revision = _read_registry(folder) if (folder / REGISTRY_FILE).exists() else _read_git(folder / ".git")
         digest = sources.digest_pack(path) if source else ""
+        if source.startswith("https://"):
+            submodules = list(itertools.islice(_find_submodules(folder, ""), MAX_SUBMODULES))
     except OSError:
         source = revision = digest = ""
     found = {"name": catalog.name_pack(path), "source": source, "revision": revision, "digest": digest}
-    return {key: text[:MAX_CHARACTERS] for key, text in found.items()}
+    return {**_shorten(found), **({"submodules": submodules} if submodules else {})}
+
+
+def _shorten(fields: dict[str, str]) -> dict[str, str]:
+    return {key: text[:MAX_CHARACTERS] for key, text in fields.items()}
+
+
+def _find_submodules(folder: pathlib.Path, prefix: str) -> Iterator[dict[str, str]]:
+    """Yields the submodules that are checked out, including nested ones. Their paths begin with prefix."""
+    if not (folder / ".gitmodules").is_file():
+        return
+    for path in re.findall(r"""^\s*path\s*=\s*"?([^\r\n"]*[^\s"])""", _read(folder / ".gitmodules"), re.MULTILINE):
+        git = folder / path / ".git"
+        if not git.exists():
+            continue
+        if git.is_file():
+            git = git.parent / _read(git).removeprefix("gitdir: ")
+        source, revision = _read_git(git)
+        yield _shorten({"path": prefix + path, "source": source, "revision": revision})
+        yield from _find_submodules(folder / path, f"{prefix}{path}/")
 
 
 def _read_registry(folder: pathlib.Path) -> tuple[str, str]:
