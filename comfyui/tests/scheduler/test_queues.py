@@ -14,7 +14,8 @@ from comfyui.lookahead.core.queued import Held
 from comfyui.lookahead.core.retries.failures import Failure
 from comfyui.lookahead.core.workers import planning
 
-LOCAL_ENCODER = node("CLIPLoader", clip_name="encoder.pt")
+# No agent can replace this loader, so ComfyUI may send the outputs of the nodes that use its model.
+ENCODED = {"own": node("VAELoader", vae_name="small.pt"), "latent": node("VAEEncode", vae=["own", 0])}
 OUTAGE = Failure("connection", "attic is unreachable", "")
 
 
@@ -100,24 +101,27 @@ class Notes(Warm):
 class Inputs(Script):
     """attic has yet to load the models, and its guest cannot generate a text."""
 
-    def test_job_waits_for_the_text_that_the_running_prompt_encodes(self):
+    def test_job_waits_for_the_image_that_the_running_prompt_encodes(self):
+        def make(seed):
+            return self.prompt(seed, **ENCODED, sampler=sampler(seed=seed, latent_image=["latent", 0]))
+
         self.household = Household((SECOND_GPU,))
-        self.enqueue([self.prompt(seed, clip=LOCAL_ENCODER) for seed in (1, 2)])
-        self.begin(self.prompt(0, clip=LOCAL_ENCODER), pending=["text"])
+        self.enqueue([make(1), make(2)])
+        self.begin(make(0), pending=["latent"])
         self.tick()
         self.make_ready()
         self.assertEqual(len(self.list_sent()), 0)
-        self.report(events.OutputsHeld({self.state.latest.plan.digests["text"]: Held([["encoded"]], frozenset([0]))}))
+        self.report(events.OutputsHeld({self.state.latest.plan.digests["latent"]: Held([["encoded"]], frozenset([0]))}))
         self.assertEqual(len(self.list_sent()), 1)
 
-    def test_job_does_not_wait_for_a_text_of_a_disabled_branch(self):
+    def test_job_does_not_wait_for_an_image_of_a_disabled_branch(self):
         def make(seed):
             return self.prompt(
                 seed,
-                clip=LOCAL_ENCODER,
-                other=node("CLIPTextEncode", clip=["clip", 0], text="b"),
-                switch=node("OtherSwitch", choice="a", a=["text", 0], b=["other", 0]),
-                sampler=sampler(seed=seed, positive=["switch", 0]),
+                **ENCODED,
+                other=node("VAEEncode", vae=["own", 0], width=64),
+                switch=node("OtherSwitch", choice="a", a=["latent", 0], b=["other", 0]),
+                sampler=sampler(seed=seed, latent_image=["switch", 0]),
             )
 
         self.household = Household((SECOND_GPU,))
