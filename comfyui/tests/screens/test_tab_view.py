@@ -21,7 +21,7 @@ FIX = "Try again, How to fix it"
 # Each state has the code of every row, followed by the row's unfolded buttons. ComfyUI's own GPU is the first.
 ROWS = {
     "no-other-gpu": ["idle"],
-    "just-paired": ["idle", "starting", "measuring"],
+    "just-paired": ["idle", "test", "measuring"],
     "ready": ["idle", "ready: Run on attic", "ready: Run on loft"],
     "queue": ["current", "queued", "queued"],
     "queue-on-four-gpus": ["current", "queued", "queued", "queued"],
@@ -33,12 +33,12 @@ ROWS = {
     "next-is-ready": ["idle", "prepared", "ready: Run on loft"],
     "on-chosen-gpu": ["waiting", "current", "ready: Run on loft"],
     "together-starting": ["invited", "invited", "invited"],
-    "together": ["together", "together", "ready: Run on loft"],
+    "together": ["together", "together", "untested"],
     "together-untested": ["idle", "untested"],
-    "frozen-worker": ["current", f"failed: {FIX}", "ready: Run on loft"],
+    "frozen-worker": ["waiting", f"failed: {FIX}", "ready: Run on loft"],
     "frozen-agent": ["waiting", "unresponsive: How to fix it", "ready: Run on loft"],
     "switch-off": ["idle", "switch_off: Turn on", "switch_off: Turn on"],
-    "distorch-loaders": ["waiting", "current", "switch_off: Turn on"],
+    "distorch-loaders": ["current", "switch_off: Turn on", "switch_off: Turn on"],
     "no-worker": ["idle", "no_worker: Run on attic"],
     "gpu-off": ["idle", "ready: Run on attic", "off: Turn on"],
     "gpu-left-out": ["idle", "left_out", "off: Turn on"],
@@ -107,7 +107,7 @@ class States(unittest.TestCase):
             ("cluster-error", "!", "warning"),
             ("job-failed", "!", "fault"),
             ("helper-crashed", "!", "fault"),
-            ("frozen-worker", "1!", "fault"),
+            ("frozen-worker", "!", "fault"),
         ):
             icon = read_view(name)["icon"]
             self.assertEqual((icon["text"], icon["tone"]), (text, tone), name)
