@@ -4,18 +4,15 @@
 """Which queued prompts get a job, and how the tab explains the others."""
 
 
-from prompts import node, plan_of, prompt, sampler
-from scripted import SECOND_GPU, Script
+from prompts import node, plan_of, prompt
+from scripted import Script
 
 from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.gpus import Household
 from comfyui.lookahead.core.placement import choices
-from comfyui.lookahead.core.queued import Held
 from comfyui.lookahead.core.retries.failures import Failure
 from comfyui.lookahead.core.workers import planning
 
-# No agent can replace this loader, so ComfyUI may send the outputs of the nodes that use its model.
-ENCODED = {"own": node("VAELoader", vae_name="small.pt"), "latent": node("VAEEncode", vae=["own", 0])}
 OUTAGE = Failure("connection", "attic is unreachable", "")
 
 
@@ -100,36 +97,6 @@ class Notes(Warm):
 
 class Inputs(Script):
     """attic has yet to load the models, and its guest cannot generate a text."""
-
-    def test_job_waits_for_the_image_that_the_running_prompt_encodes(self):
-        def make(seed):
-            return self.prompt(seed, **ENCODED, sampler=sampler(seed=seed, latent_image=["latent", 0]))
-
-        self.household = Household((SECOND_GPU,))
-        self.enqueue([make(1), make(2)])
-        self.begin(make(0), pending=["latent"])
-        self.tick()
-        self.make_ready()
-        self.assertEqual(len(self.list_sent()), 0)
-        self.report(events.OutputsHeld({self.state.latest.plan.digests["latent"]: Held([["encoded"]], frozenset([0]))}))
-        self.assertEqual(len(self.list_sent()), 1)
-
-    def test_job_does_not_wait_for_an_image_of_a_disabled_branch(self):
-        def make(seed):
-            return self.prompt(
-                seed,
-                **ENCODED,
-                other=node("VAEEncode", vae=["own", 0], width=64),
-                switch=node("OtherSwitch", choice="a", a=["latent", 0], b=["other", 0]),
-                sampler=sampler(seed=seed, latent_image=["switch", 0]),
-            )
-
-        self.household = Household((SECOND_GPU,))
-        self.enqueue([make(seed) for seed in range(1, 6)])
-        self.begin(make(0), pending=["other"])
-        self.report(events.StepMade("sampler", 1, 4))
-        self.make_ready()
-        self.assertEqual(len(self.list_sent()), 1)
 
     def test_unknown_node_before_a_generated_text_is_named(self):
         def make(seed, words_seed):

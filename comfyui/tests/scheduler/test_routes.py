@@ -157,7 +157,7 @@ class SplitModels(Routes):
     def test_a_faster_agent_gets_no_image_and_the_tab_names_the_choice(self):
         self.expect_times(26, 4, 3)
         self.assertEqual(self.run_images(3), [HERE] * 3)
-        self.assertRegex(self.preview()["reason"], "^Only distorch's agent .* on attic .* choose that GPU in the menu")
+        self.assertRegex(self.preview()["reason"], "^attic cannot run it with .* choose that GPU in the menu")
         self.enqueue(self.prompts(3))
         self.assertEqual(self.reach_turn().place, HERE)
 
