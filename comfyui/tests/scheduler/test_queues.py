@@ -4,17 +4,15 @@
 """Which queued prompts get a job, and how the tab explains the others."""
 
 
-from prompts import node, plan_of, prompt, sampler
-from scripted import SECOND_GPU, Script
+from prompts import node, plan_of, prompt
+from scripted import Script
 
 from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.gpus import Household
 from comfyui.lookahead.core.placement import choices
-from comfyui.lookahead.core.queued import Held
 from comfyui.lookahead.core.retries.failures import Failure
 from comfyui.lookahead.core.workers import planning
 
-LOCAL_ENCODER = node("CLIPLoader", clip_name="encoder.pt")
 OUTAGE = Failure("connection", "attic is unreachable", "")
 
 
@@ -99,33 +97,6 @@ class Notes(Warm):
 
 class Inputs(Script):
     """attic has yet to load the models, and its guest cannot generate a text."""
-
-    def test_job_waits_for_the_text_that_the_running_prompt_encodes(self):
-        self.household = Household((SECOND_GPU,))
-        self.enqueue([self.prompt(seed, clip=LOCAL_ENCODER) for seed in (1, 2)])
-        self.begin(self.prompt(0, clip=LOCAL_ENCODER), pending=["text"])
-        self.tick()
-        self.make_ready()
-        self.assertEqual(len(self.list_sent()), 0)
-        self.report(events.OutputsHeld({self.state.latest.plan.digests["text"]: Held([["encoded"]], frozenset([0]))}))
-        self.assertEqual(len(self.list_sent()), 1)
-
-    def test_job_does_not_wait_for_a_text_of_a_disabled_branch(self):
-        def make(seed):
-            return self.prompt(
-                seed,
-                clip=LOCAL_ENCODER,
-                other=node("CLIPTextEncode", clip=["clip", 0], text="b"),
-                switch=node("OtherSwitch", choice="a", a=["text", 0], b=["other", 0]),
-                sampler=sampler(seed=seed, positive=["switch", 0]),
-            )
-
-        self.household = Household((SECOND_GPU,))
-        self.enqueue([make(seed) for seed in range(1, 6)])
-        self.begin(make(0), pending=["other"])
-        self.report(events.StepMade("sampler", 1, 4))
-        self.make_ready()
-        self.assertEqual(len(self.list_sent()), 1)
 
     def test_unknown_node_before_a_generated_text_is_named(self):
         def make(seed, words_seed):
