@@ -233,8 +233,7 @@ def install(routes):
 
     @routes.post("/probe/survey")
     async def make_survey_due(request):
-        for name in ("_nodes_due", "_replicas_due", "_demand_due"):
-            replace(dispatcher.poller.survey, name, -math.inf)
+        replace(dispatcher.poller.survey, "_nodes_due", -math.inf)
         return web.json_response({})
 
     @routes.post("/probe/break")
