@@ -21,16 +21,6 @@ import server
 import torch
 
 
-class Encoder:
-    """Stands for a text encoder. Its output depends only on the text."""
-
-    def tokenize(self, text):
-        return text
-
-    def encode_from_tokens_scheduled(self, text):
-        return encode(text)
-
-
 def encode(text):
     script.record("encoding", text=text)
     context = torch.randn(1, 5, 64, generator=torch.Generator().manual_seed(zlib.crc32(text.encode())))
@@ -45,15 +35,6 @@ class Text(nodes.Node):
 
     def run(self, text):
         return (encode(text),)
-
-
-class LocalEncoderLoader(nodes.Node):
-    """Loads a text encoder that the cluster cannot replace."""
-
-    RETURN_TYPES = ("CLIP",)
-
-    def run(self):
-        return (Encoder(),)
 
 
 class PaidText(Text):
@@ -190,14 +171,6 @@ class SamplerWithModel(nodes.KSampler):
 
     def run(self, model, **inputs):
         return (*super().run(model, **inputs), model)
-
-
-class ShowingSampler(nodes.KSampler):
-    OUTPUT_NODE = True
-
-
-class ShowingSamplerWithModel(SamplerWithModel):
-    OUTPUT_NODE = True
 
 
 class PreviewingSampler(nodes.KSampler):
