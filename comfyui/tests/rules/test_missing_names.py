@@ -42,7 +42,7 @@ class MissingNames(unittest.TestCase):
     def test_a_private_name_of_the_clusters_models_leaves_the_switch_on(self):
         self.assertEqual(set(self.notices["comfy.model_patcher.ModelPatcher._load_list"]), {"MODELS"})
         notices = self.notices["comfy.model_patcher.ModelPatcher.clone"]
-        self.assertRegex(notices["LOOKAHEAD"], "Use my other GPUs, is turned off, because .*clone is missing")
+        self.assertRegex(notices["LOOKAHEAD"], "queued prompts ahead is turned off, because .*clone is missing")
 
     def test_comfyui_makes_the_image(self):
         self.assertEqual({name for start in self.starts for name in start["names"]}, NAMES)
