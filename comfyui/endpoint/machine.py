@@ -94,12 +94,13 @@ class Machine:
         """Keeps this machine's commit limit from the nodes that /v1/nodes has just listed."""
         for node in listed:
             if node.get("committable_bytes") and self.is_local(node):
-                self._commit = _CommitReading(self._clock(), node["committable_bytes"], psutil.virtual_memory().available)
+                ram_bytes = psutil.virtual_memory().available
+                self._commit = _CommitReading(self._clock(), node["committable_bytes"], ram_bytes)
 
     def estimate_free_commit(self) -> float:
         """Returns the further bytes that Windows can commit, or infinity if no limit is known.
 
-        GPU memory counts too, because Windows may have to page it out. RAM that was taken since the reading is deducted.
+        GPU memory counts too, because Windows may have to page it out. RAM taken since the reading is deducted.
         """
         reading = self._commit
         if reading is None or self._clock() - reading.at > COMMIT_SECONDS:

@@ -95,7 +95,9 @@ def _name_kernels_folder(gpu: messages.Device) -> str:
     return gpu["uuid"][:GPU_FOLDER_CHARACTERS] or gpu["name"].replace(":", "-")
 
 
-def describe_comfyui(known: Catalog, lowers_integrity: bool = True, gpu: messages.Device | None = None) -> messages.Setup:
+def describe_comfyui(
+    known: Catalog, lowers_integrity: bool = True, gpu: messages.Device | None = None
+) -> messages.Setup:
     """Returns the first message to a child.
 
     The flags matter because the noise of some samplers depends on the device.

@@ -203,7 +203,8 @@ class Setup(unittest.TestCase):
     def test_another_makers_gpu_keeps_its_own_kernels(self):
         for kind, expected in (("cuda", {"fp16_vae", "use_sage_attention"}), ("mps", {"fp16_vae"})):
             setup = {"flags": {}, "gpu": {"kind": kind}}
-            guest_setup.apply_hello(setup, {**HELLO, "flags": ["fp16_vae", "use_sage_attention"]}, guest.PRECISION_FLAGS)
+            hello = {**HELLO, "flags": ["fp16_vae", "use_sage_attention"]}
+            guest_setup.apply_hello(setup, hello, guest.PRECISION_FLAGS)
             self.assertEqual({name for name, value in setup["flags"].items() if value}, expected)
             self.assertEqual(setup["comfyuis_kind"], "cuda")
 

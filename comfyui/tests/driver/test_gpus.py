@@ -245,7 +245,8 @@ class DirectJobs(Case):
     def test_each_kind_of_gpu_has_a_guest_for_each_kind_of_comfyui(self):
         for own in (FIRST, Traits("mps"), None):
             for kind in ("cuda", "rocm", "xpu", "mps"):
-                (gpu,) = self.list_gpus(make_node("attic", make_device(0, 0, kind=kind), direct_jobs="accepted"), own=own)
+                attic = make_node("attic", make_device(0, 0, kind=kind), direct_jobs="accepted")
+                (gpu,) = self.list_gpus(attic, own=own)
                 self.assertTrue(gpu.accepts_guests, (own, kind))
 
     def test_a_cpu_has_a_guest_only_for_a_comfyui_without_a_gpu(self):
