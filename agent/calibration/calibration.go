@@ -121,7 +121,7 @@ type Rates struct {
 	Attention   Rate   `json:"attention_flops"`
 	Elementwise Rate   `json:"elementwise_bytes"`
 	Expand      Rate   `json:"expand_bytes"`
-	// Dequantise is Expand for each kind of stored format. Files of older builds lack it.
+	// Dequantise is Expand for each kind of stored format.
 	Dequantise kernels.FormatRates `json:"dequantise_bytes_per_second,omitzero"`
 }
 
@@ -211,8 +211,8 @@ func (c *Calibration) Check() error {
 	return errors.Join(c.Memory.All.check(), c.Memory.Copy.check(), c.Disk.Bytes.check())
 }
 
-// maxBytesPerSecond is above any memory's bandwidth. Releases up to 0.2.0-beta.3 saved such rates on Windows, when
-// a benchmark was shorter than the clock's step.
+// maxBytesPerSecond is above any memory's bandwidth. A higher rate means that a benchmark was shorter than the
+// clock's step.
 const maxBytesPerSecond = 1e14
 
 // maxRates bounds what a file may hold.
@@ -274,11 +274,7 @@ func (c *Calibration) Renew(newer *Calibration) *Calibration {
 			scale(&r.Attention, old.Attention, now.Attention)
 			scale(&r.Elementwise, old.Elementwise, now.Elementwise)
 			scale(&r.Expand, old.Expand, now.Expand)
-			if r.Dequantise == (kernels.FormatRates{}) { // an older build measured this size
-				r.Dequantise = now.Dequantise
-			} else {
-				r.Dequantise = r.Dequantise.Times(now.Expand.PerSecond / old.Expand.PerSecond)
-			}
+			r.Dequantise = r.Dequantise.Times(now.Expand.PerSecond / old.Expand.PerSecond)
 		}
 	}
 	return &out

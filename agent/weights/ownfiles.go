@@ -29,7 +29,7 @@ func listOwnFiles(dir string) (own []fs.DirEntry, isCopy bool) {
 	names := readListedNames(dir)
 	manifest, _ := readManifest(dir)
 	hasRecord := names != nil || manifest.Model != ""
-	if hasRecord && names == nil { // A copy of an earlier release has no file list, and holds one checkpoint.
+	if hasRecord && names == nil { // The file list is missing or damaged. A copy holds one checkpoint.
 		if i := slices.IndexFunc(entries, func(e fs.DirEntry) bool { return checkpoint.IsCheckpointName(e.Name()) }); i >= 0 {
 			names = checkpoint.Parts(entries[i].Name())
 		}

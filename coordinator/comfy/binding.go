@@ -127,7 +127,7 @@ func (s *Server) bindBatch(ctx context.Context, d *batchDefinition) error {
 func (d *batchDefinition) bindings(index int) []Binding {
 	all := slices.Clone(d.Prompt.Bindings)
 	for axis, at := range d.variations.Positions(index) {
-		if axis < len(d.Bindings) { // a batch of 0.2.0-beta.2 has none
+		if axis < len(d.Bindings) { // a batch whose prompt is not bound has none
 			all = append(all, d.Bindings[axis][at]...)
 		}
 	}

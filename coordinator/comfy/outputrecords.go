@@ -53,7 +53,7 @@ func (d *driver) saveOutput(e *entry, executed *object) error {
 }
 
 // restoreOutputs gives restored entries their delivered outputs. It deletes the records of other prompts, which an
-// interrupted deletion or an earlier release can leave.
+// interrupted deletion can leave.
 func (d *driver) restoreOutputs(ctx context.Context, entries []*entry) error {
 	bySequence := make(map[uint64]*entry, len(entries))
 	for _, e := range entries {

@@ -9,6 +9,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/distorch/distorch/coordinator/farm/blobstore"
+	"github.com/distorch/distorch/coordinator/migrate"
 	"github.com/distorch/distorch/store/records"
 )
 
@@ -51,6 +53,9 @@ func TestOutputsInTheRecordOfAnEarlierReleaseAreNotRepeated(t *testing.T) {
 		s.db.values["prompts/000000000000"] = append([]byte(told), s.db.values["prompts/000000000000"][1:]...)
 		s.db.values["outputs/000000000000/0"] = []byte(`{"prompt":"another","executed":{"node":"slow","output":{"text":["orphan"]}}}`)
 	})
+	if err := (migrate.Queue{Records: s.db.nextTerm(), Blobs: blobstore.NewMemory()}).Migrate(t.Context(), true); err != nil {
+		t.Fatal(err)
+	}
 	s.proceed <- struct{}{}
 	expectCounts(t, s.start().outcome("a"), map[string]int{"earlier": 1, "firsta_0": 1, "lasta_0": 1, "orphan": 0})
 	if s.db.contains("outputs/") {

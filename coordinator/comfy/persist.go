@@ -55,12 +55,11 @@ type storedEntry struct {
 	Workflow  jsontext.Value   `json:"workflow,omitzero"`
 	NeedsKey  bool             `json:"needs_key,omitzero"`
 
-	Attempts    int                       `json:"attempts,omitzero"`
-	Interrupted bool                      `json:"interrupted,omitzero"`
-	Retries     int                       `json:"retries,omitzero"`
-	Worker      string                    `json:"worker,omitzero"`
-	Checkpoint  jsontext.Value            `json:"checkpoint,omitzero"`
-	Told        map[string]jsontext.Value `json:"told,omitzero"` // see entry.inlineOutputs
+	Attempts    int            `json:"attempts,omitzero"`
+	Interrupted bool           `json:"interrupted,omitzero"`
+	Retries     int            `json:"retries,omitzero"`
+	Worker      string         `json:"worker,omitzero"`
+	Checkpoint  jsontext.Value `json:"checkpoint,omitzero"`
 }
 
 func sequenceKey(prefix string, n uint64) string { return fmt.Sprintf("%s%012x", prefix, n) }
@@ -102,7 +101,7 @@ func (e *entry) stored() storedEntry {
 	stored := storedEntry{
 		ID: e.id, Number: e.number, Owner: e.owner, FileOwner: e.fileOwner, Created: e.created.UnixMilli(), Size: e.size, Body: e.digest,
 		Batch: e.batch, Index: e.index, Demand: e.demand, Work: e.work, Workflow: e.workflow, NeedsKey: e.needsKey,
-		Attempts: e.life.Attempts(), Worker: e.worker, Checkpoint: jsontext.Value(e.checkpoint), Told: e.inlineOutputs,
+		Attempts: e.life.Attempts(), Worker: e.worker, Checkpoint: jsontext.Value(e.checkpoint),
 	}
 	if e.hasClient {
 		stored.Client = &e.client
@@ -121,16 +120,11 @@ func decodeEntry(key string, value []byte) (*entry, promptcore.Record, error) {
 		id: stored.ID, number: stored.Number, order: numberOrder(stored.Number), seq: seq, owner: stored.Owner, fileOwner: stored.FileOwner,
 		created: time.UnixMilli(stored.Created), size: stored.Size, digest: stored.Body, batch: stored.Batch, index: stored.Index,
 		demand: stored.Demand, work: stored.Work, workflow: stored.Workflow, needsKey: stored.NeedsKey,
-		worker: stored.Worker, checkpoint: []byte(stored.Checkpoint), inlineOutputs: stored.Told,
+		worker: stored.Worker, checkpoint: []byte(stored.Checkpoint),
 		recordSize: records.Change{Key: key, Value: value}.Size(),
 	}
 	if stored.Client != nil {
 		e.client, e.hasClient = *stored.Client, true
-	}
-	for _, message := range stored.Told {
-		if o, err := readObject(message); err == nil {
-			e.restoreOutput(o)
-		}
 	}
 	if stored.Interrupted {
 		e.interruptedAtRetry = new(stored.Retries)

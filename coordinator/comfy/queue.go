@@ -34,8 +34,6 @@ type entry struct {
 	work      schedule.Work
 	needsKey  bool             // a node uses the key of a paid service, which is never stored
 	digest    documents.Digest // of the body; empty in a batch
-	// inlineOutputs are the delivered outputs that an earlier release has stored in the entry's own record.
-	inlineOutputs map[string]jsontext.Value
 
 	size       int64     // bytes that the entry holds with its body
 	recordSize int64     // bytes of its record

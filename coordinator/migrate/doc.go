@@ -4,13 +4,13 @@
 // Package migrate converts the data of earlier releases to the current storage version. The commands and the
 // coordinator import it.
 //
-// Version 2 has two steps. [State] adds the graph's digest to the plans of 0.1.0 in etcd. [Directory] adds the
-// failed node and device to the events of 0.2.0-beta.2 in the data directory. Both only add fields, so every
-// earlier release can still read the result.
+// Three places record a version, and each has a step to version 2. Every earlier release can read the results.
 //
-// Two old forms cannot be converted at the start, so the running coordinator calls their readers:
-// [ModelRecords] and [ConnectionLine].
+//   - [State] adds the graph's digest to the plans of 0.1.0 in etcd.
+//   - [Directory] adds the failed node and device to the events of 0.2.0-beta.2 in the data directory.
+//   - [Queue] gives delivered outputs their own records, adds the digests of batches, and erases a secret from
+//     the settings. It runs when a dispatcher's term begins, because a bucket may be unreachable at the start.
 //
-// No step changes the farm's blobs or queue. A bucket may be unreachable at the start, and a digest that is
-// computed now would certify a blob that is already damaged. Their old records only lack optional fields.
+// Three old forms cannot be converted by those steps, so their owners call [ModelRecords], [ConnectionLine] and
+// [SetupState].
 package migrate

@@ -19,6 +19,7 @@
 //   - batches/...: each batch and its progress.
 //   - state/number and state/paused: the next prompt number, and the pause.
 //   - state/routes: the allowed path prefixes of node packs' routes.
+//   - state/storage-version: the storage version of these records and their blobs.
 //   - commit: the last transaction's id, by which a retry learns its outcome.
 package records
 

@@ -215,7 +215,7 @@ func (c *hashIndex) next() *fileState {
 		return cmp.Or(compareUses(c.priorityOf(a), c.priorityOf(b)), cmp.Compare(a.stamp.Bytes(), b.stamp.Bytes()), cmp.Compare(a.path, b.path))
 	}
 	for _, s := range c.files {
-		needsHash := s.known == nil || s.sums == "" && !s.read // older releases stored no chunk checksums
+		needsHash := s.known == nil || s.sums == "" && !s.read // The cached chunk checksums may be missing or damaged.
 		if needsHash && s.problem == "" && (!s.onDemand || c.priorityOf(s).urgency > unused) && (best == nil || before(s, best) < 0) {
 			best = s
 		}

@@ -23,7 +23,7 @@ import (
 const (
 	// queueIDKey is the blob that holds the id of the store's queue.
 	queueIDKey = "queue/id"
-	// queueIDCopyKey holds that id with a checksum. 0.2.0-beta.2 ignores it.
+	// queueIDCopyKey holds that id with a checksum.
 	queueIDCopyKey = "queue/id-copy"
 
 	firstRetry       = 100 * time.Millisecond

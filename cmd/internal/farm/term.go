@@ -19,8 +19,11 @@ import (
 	"github.com/distorch/distorch/coordinator/comfy"
 	"github.com/distorch/distorch/coordinator/comfy/fleet"
 	"github.com/distorch/distorch/coordinator/comfy/pool"
+	"github.com/distorch/distorch/coordinator/migrate"
 	"github.com/distorch/distorch/internal/base/backoff"
+	"github.com/distorch/distorch/internal/base/storageversion"
 	"github.com/distorch/distorch/store"
+	"github.com/distorch/distorch/store/records"
 )
 
 // term holds the parts that run while this coordinator is the dispatcher.
@@ -35,8 +38,13 @@ type term struct {
 
 // dispatch builds the parts of a term, and runs them until ctx ends or one of them fails.
 func (f *Farm) dispatch(ctx context.Context, fence *store.Fence) error {
+	isOwnEtcd := len(f.cfg.Settings.Coordinator.Etcd.Endpoints) == 0
+	stored := fence.Records(isOwnEtcd)
+	if err := f.migrateQueue(ctx, stored); err != nil {
+		return err
+	}
 	g, ctx := errgroup.WithContext(ctx)
-	t, err := f.newTerm(ctx, fence)
+	t, err := f.newTerm(ctx, stored)
 	if err != nil {
 		return err
 	}
@@ -61,6 +69,15 @@ func (f *Farm) dispatch(ctx context.Context, fence *store.Fence) error {
 	return err
 }
 
+// migrateQueue brings the queue's records and blobs to the current storage version.
+func (f *Farm) migrateQueue(ctx context.Context, stored records.Store) error {
+	cluster, err := f.cfg.Store.Storage().Read(ctx, storageversion.Current)
+	if err != nil {
+		return err
+	}
+	return migrate.Queue{Records: stored, Blobs: f.blobs, Release: cluster.Release}.Migrate(ctx, cluster.IsCurrent())
+}
+
 const (
 	firstContactTimeout  = 3 * time.Second
 	firstContactInterval = 10 * time.Millisecond
@@ -79,7 +96,7 @@ func awaitWorkers(ctx context.Context, timeout time.Duration, isListed func() bo
 	}
 }
 
-func (f *Farm) newTerm(ctx context.Context, fence *store.Fence) (_ *term, err error) {
+func (f *Farm) newTerm(ctx context.Context, stored records.Store) (_ *term, err error) {
 	t, settings := &term{done: ctx.Done(), isListed: new(atomic.Bool)}, f.cfg.Settings.Comfy
 	workers := pool.Config{
 		Workers: pool.Registered(f.cfg.Store), Models: f.models, RunsRecordedModels: f.runsRecordedModels, Free: f.free, Precision: settings.Precision,
@@ -88,8 +105,7 @@ func (f *Farm) newTerm(ctx context.Context, fence *store.Fence) (_ *term, err er
 	workers.WorkerConnection, workers.Unseal = f.workerConnection, f.unseal
 	workers.Dir, workers.EvictsAny = filepath.Join(f.cfg.Dir, "values"), settings.Evict == "any"
 	workers.Pinned = func(file comfy.FileRef) bool { return t.server == nil || t.server.Pinned(file) }
-	isOwnEtcd := len(f.cfg.Settings.Coordinator.Etcd.Endpoints) == 0
-	queue := comfy.Config{Dir: f.cfg.Dir, Blobs: f.blobs, Records: fence.Records(isOwnEtcd), Events: f.cfg.Events, Log: f.cfg.Log}
+	queue := comfy.Config{Dir: f.cfg.Dir, Blobs: f.blobs, Records: stored, Events: f.cfg.Events, Log: f.cfg.Log}
 	queue.Order, queue.MaxUploadBytes = settings.Order, int64(settings.MaxUploadSize)
 	if queue.Weights, err = settings.WeightMap(); err != nil {
 		return nil, fmt.Errorf("comfy.weights: %w", err)

@@ -277,7 +277,9 @@ func (m *Membership) Register(ctx context.Context, st *store.Store, r *pb.Coordi
 }
 
 // inheritFields copies the fields of a coordinator's previous record that outlast a restart. Those include the
-// unknown fields, which the coordinators of another release read during a rolling upgrade.
+// unknown fields, which hold the capability flags of protocol 1. During a rolling upgrade, a coordinator of that
+// protocol refuses recorded models, state bits and causal models unless every record has the flags. Queued prompts
+// that need them would fail.
 func inheritFields(r, previous *pb.CoordinatorRecord) {
 	r.JoinedUnix = previous.GetJoinedUnix()
 	r.ProtoReflect().SetUnknown(previous.ProtoReflect().GetUnknown())

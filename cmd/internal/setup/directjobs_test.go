@@ -113,6 +113,24 @@ func TestConsentEndsInAnotherCluster(t *testing.T) {
 	})
 }
 
+func TestConsentWithoutAClusterIsMigrated(t *testing.T) {
+	current := &ComfyUI{Python: os.Args[0], GuestCommand: []string{"python", "program.py"}}
+	simulate(t, fakeState{inviters: onlyDen, clusterID: "first"}, func(t *testing.T, pc *fakePC) {
+		u := pc.open(current)
+		u.click("Share this GPU", screen.Confirming, "")
+		u.click("The digits match", screen.Ready, "")
+		u.Close()
+		var stored storedState
+		requireEqual(t, "error", readJSON(pc.folder, stateFile, &stored), nil)
+		stored.JobConsent = flow.Allowed
+		requireEqual(t, "error", writeJSON(pc.folder, stateFile, stored), nil)
+		pc.open(current).see(screen.Ready, "Sharing with den")
+		requireEqual(t, "error", readJSON(pc.folder, stateFile, &stored), nil)
+		requireEqual(t, "the stored cluster", stored.ConsentCluster, "first")
+		requireEqual(t, "jobs", pc.get().allowsJobs, true)
+	})
+}
+
 func TestAgentGetsTheSettingsOfDirectJobs(t *testing.T) {
 	comfyUI := &ComfyUI{Dir: t.TempDir(), GuestCommand: []string{`C:\Doe, Jane\python.exe`, "--guest"}}
 	for name, c := range map[string]struct {

@@ -89,7 +89,7 @@ func newManager(ctx context.Context, sys system, folder string, comfyUI *ComfyUI
 	m := &manager{ctx: ctx, system: sys, folder: folder, log: log, facts: flow.Facts{IsWindows: runtime.GOOS == "windows"}}
 	m.facts.Owner.Copies.LimitBytes = sys.openCopies().findLimit() // The pairing states it.
 	membership := sys.readMembership()
-	if err := readJSON(folder, stateFile, &m.stored); err != nil && !errors.Is(err, fs.ErrNotExist) {
+	if err := readState(folder, sys.readClusterID(), &m.stored); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		log.Warn("cannot read the setup state; using the role of this machine's identity", "folder", folder, "error", err)
 		m.stored = storedState{Role: membership, HasPeers: membership != "", IsSinglePC: sys.hasLoopbackCluster()}
 	}

@@ -46,7 +46,7 @@ func InstallCopy(o Options) (string, error) {
 func upgradeCopy(source, target string, own build) error {
 	folder := filepath.Dir(target)
 	var installed build
-	_ = readJSON(folder, buildFile, &installed) // Earlier releases wrote none.
+	_ = readJSON(folder, buildFile, &installed) // It is missing before the first copy.
 	if installed.isNewerThan(own) && hashFile(target) == installed.SHA256 {
 		return os.Chmod(target, 0o700)
 	}

@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 
 	"github.com/distorch/distorch/cmd/internal/setup/flow"
+	"github.com/distorch/distorch/coordinator/migrate"
 	"github.com/distorch/distorch/internal/base/wholefile"
 )
 
@@ -55,7 +56,7 @@ type storedState struct {
 	AllowsAllNodes bool `json:"allows_all_nodes,omitempty"`
 	// RecipeID is the consent to distorch's own ComfyUI and its packs. It ends with the pairing.
 	RecipeID string `json:"recipe_id,omitempty"`
-	// ConsentCluster is the id of the cluster that has these answers. An earlier release did not store it.
+	// ConsentCluster is the id of the cluster that has these answers.
 	ConsentCluster string `json:"consent_cluster,omitempty"`
 	// isInviting is true while a single PC waits for another one. It is not saved, so a restart closes the network.
 	isInviting bool
@@ -68,10 +69,19 @@ func (s *storedState) keepConsentOnlyFor(cluster string) {
 	if s.JobConsent == "" || cluster == "" {
 		return
 	}
-	if s.ConsentCluster != "" && s.ConsentCluster != cluster {
+	if s.ConsentCluster != cluster {
 		s.JobConsent, s.AllowsAllNodes, s.RecipeID = "", false, ""
 	}
 	s.ConsentCluster = cluster
+}
+
+// readState decodes stateFile into s. clusterID is that of the data directory.
+func readState(folder, clusterID string, s *storedState) error {
+	raw, err := wholefile.Read(filepath.Join(folder, stateFile))
+	if err != nil {
+		return err
+	}
+	return json.Unmarshal(migrate.SetupState(raw, clusterID), s)
 }
 
 func readJSON(folder, name string, value any) error {

@@ -104,7 +104,7 @@ type File struct {
 	Name      string `json:"filename"`
 	Subfolder string `json:"subfolder"`
 	Type      string `json:"type"`
-	// Digest is the SHA-256 of the content, in hexadecimal. It is empty for a result of 0.2.0-beta.2.
+	// Digest is the SHA-256 of the content, in hexadecimal. It is empty if it is unknown.
 	Digest string `json:"sha256,omitempty"`
 	Size   int64  `json:"size,omitempty"` // in bytes; known if Digest is
 }

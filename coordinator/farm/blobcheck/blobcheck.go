@@ -102,7 +102,7 @@ func isIntact(key string, content []byte) bool {
 	if hasDigest, isMatch := CheckEmbeddedDigest(key, content); hasDigest {
 		return isMatch
 	}
-	return path.Base(key) == "definition" || json.Valid(content) // a definition, or a result of 0.2.0-beta.2
+	return path.Base(key) == "definition" || json.Valid(content) // A backup or a copy may precede the migration that adds digests.
 }
 
 // findDigests returns the digests that a blob may have, or none if it has no digest. There are two while
@@ -116,7 +116,7 @@ func findDigests(ctx context.Context, s blobstore.Store, key string) ([]string, 
 		return nil, nil
 	}
 	blob, err := blobstore.GetBytes(ctx, s, RecordPrefix+name)
-	if errors.Is(err, blobstore.ErrNotFound) { // a file of 0.2.0-beta.2
+	if errors.Is(err, blobstore.ErrNotFound) {
 		return nil, nil
 	}
 	if err != nil {

@@ -16,14 +16,13 @@ import (
 	"github.com/distorch/distorch/coordinator/farm/blobstore"
 )
 
-// ChecksumPrefix starts the keys of the checksums of a folder store's user data. 0.2.0-beta.2 ignores
-// them, and accepts them in a backup.
+// ChecksumPrefix starts the keys of the checksums of a folder store's user data.
 const ChecksumPrefix = blobstore.FilesPrefix + "checksums/"
 
 // Checksums holds the SHA-256 of plain files that other programs may edit, such as saved workflows.
 //
-// A checksum holds only for the modification time that was recorded with it. An editor or an older
-// release changes that time, and a failing disk does not.
+// A checksum holds only for the modification time that was recorded with it. An editor
+// changes that time, and a failing disk does not.
 type Checksums struct {
 	// Blobs has one small blob for each file. Its key is Prefix and the hash of the file's name.
 	Blobs  blobstore.Store

@@ -10,8 +10,8 @@ import (
 	"slices"
 )
 
-// digestMember starts a JSON object that contains its own digest. The digest is a member of the object because
-// 0.2.0-beta.2 ignores unknown members. It covers the blob's key and all bytes after the digest.
+// digestMember starts a JSON object that contains its own digest. The digest covers
+// the blob's key and all bytes after the digest.
 const digestMember = `{"sha256":"`
 
 // EmbedDigest returns a compact JSON object with its digest as the first member, for storage under key.

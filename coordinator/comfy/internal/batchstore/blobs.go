@@ -4,7 +4,6 @@
 package batchstore
 
 import (
-	"bytes"
 	"context"
 	"crypto/sha256"
 	"encoding/hex"
@@ -38,16 +37,9 @@ func encodeOutput(key string, output batch.Output) ([]byte, error) {
 	return blobcheck.EmbedDigest(key, object), nil
 }
 
-// decodeOutput reverts encodeOutput, or returns ErrDamaged. A record of 0.2.0-beta.2 has no digest. It
-// must have no unknown member either, or damage to the digest's name would switch the check off.
+// decodeOutput reverts encodeOutput, or returns ErrDamaged.
 func decodeOutput(key string, blob []byte) (output batch.Output, _ error) {
-	decoder := json.NewDecoder(bytes.NewReader(blob))
-	if hasDigest, isMatch := blobcheck.CheckEmbeddedDigest(key, blob); !hasDigest {
-		decoder.DisallowUnknownFields()
-	} else if !isMatch {
-		return output, ErrDamaged
-	}
-	if decoder.Decode(&output) != nil || !json.Valid(blob) {
+	if _, isMatch := blobcheck.CheckEmbeddedDigest(key, blob); !isMatch || json.Unmarshal(blob, &output) != nil {
 		return batch.Output{}, ErrDamaged
 	}
 	return output, nil
@@ -73,7 +65,7 @@ func (s *Store) Definition(ctx context.Context, id string) ([]byte, error) {
 		return nil, fmt.Errorf("the record of batch %s is missing or %w", id, ErrDamaged)
 	}
 	definition, err := blobstore.GetBytes(ctx, s.blobs, definitionKey(id))
-	if err == nil && h.DefinitionDigest != "" && digestOf(definition) != h.DefinitionDigest {
+	if err == nil && digestOf(definition) != h.DefinitionDigest {
 		return nil, fmt.Errorf("%s in %s is %w", definitionKey(id), s.blobs, ErrDamaged)
 	}
 	return definition, err

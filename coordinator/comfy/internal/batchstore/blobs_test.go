@@ -6,7 +6,6 @@ package batchstore
 import (
 	"bytes"
 	"context"
-	"encoding/json"
 	"errors"
 	"slices"
 	"strings"
@@ -57,10 +56,8 @@ func TestEveryFlippedBitOfAResultIsNoticed(t *testing.T) {
 	for _, output := range []batch.Output{{}, {PromptID: "p", Files: []batch.File{{Name: "a_00001_.png"}}}} {
 		blob, err := encodeOutput("key", output)
 		check(t, err)
-		var old batch.Output // as 0.2.0-beta.2 reads it
-		check(t, json.Unmarshal(blob, &old))
-		if got, err := decodeOutput("key", blob); err != nil || !slices.Equal(got.Files, output.Files) || !slices.Equal(old.Files, output.Files) {
-			t.Fatalf("%s is read as %+v and %+v: %v", blob, got, old, err)
+		if got, err := decodeOutput("key", blob); err != nil || !slices.Equal(got.Files, output.Files) {
+			t.Fatalf("%s is read as %+v: %v", blob, got, err)
 		}
 		if _, err := decodeOutput("other", blob); err == nil {
 			t.Error("the record of another result is accepted")
@@ -83,7 +80,7 @@ func TestDamageAffectsOneBlob(t *testing.T) {
 	check(t, s.End(ctx, id, batch.Done, batch.Output{PromptID: "p"}, 0, 1, 2))
 	check(t, blobstore.PutBytes(ctx, s.blobs, outputKey(id, 1, batch.Done), nil))
 	check(t, blobstore.PutBytes(ctx, s.blobs, outputKey(id, 2, batch.Done), []byte(`{"prompt_id":"without a digest"}`)))
-	for index, want := range []string{"p", "is damaged", "without a digest"} {
+	for index, want := range []string{"p", "is damaged", "is damaged"} {
 		if r, err := s.Result(ctx, id, index); err != nil || !strings.HasSuffix(r.PromptID+r.Error, want) {
 			t.Errorf("result %d: %+v %v, want %s", index, r, err, want)
 		}
@@ -94,9 +91,6 @@ func TestDamageAffectsOneBlob(t *testing.T) {
 	if _, err := s.Definition(ctx, id); !errors.Is(err, ErrDamaged) {
 		t.Errorf("a changed definition: %v", err)
 	}
-	s.batches[id].header.DefinitionDigest = "" // as 0.2.0-beta.2 writes it
-	_, err = s.Definition(ctx, id)
-	check(t, err)
 }
 
 func TestPauseReasonSurvivesARestart(t *testing.T) {

@@ -47,7 +47,7 @@ type Header struct {
 	Ended   time.Time `json:"ended,omitzero"`
 	Retries int       `json:"retries,omitempty"`
 
-	// DefinitionDigest is the SHA-256 of the definition. It is empty if 0.2.0-beta.2 wrote the header.
+	// DefinitionDigest is the SHA-256 of the definition. A tombstone may lack it.
 	DefinitionDigest string `json:"definition_sha256,omitempty"`
 
 	IsPaused bool `json:"paused,omitempty"`

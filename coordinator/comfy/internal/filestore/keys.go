@@ -31,7 +31,7 @@ const (
 // A file's plain key is its path, such as "output/portraits/a_00001_.png". The file gets its escaped key
 // instead (see escapedKey) if some system cannot hold that path, or would confuse it with the path of
 // another file or folder. A key always determines the name, so a listing rebuilds the table.
-// A file that 0.2.0-beta.2 stored keeps its plain key, even if a new file would not get it.
+// A listed file keeps its plain key, even if a new file would not get it.
 //
 // The zero value is an empty table. It is safe for concurrent use.
 type keyTable struct {
@@ -84,7 +84,7 @@ func (t *keyTable) load(key string) (file, bool) {
 	}
 	t.lock()
 	defer t.mu.Unlock()
-	// If a file has both keys, an older release wrote the plain one later.
+	// A file can have both keys after two stores were merged. The plain one is used.
 	switch _, isKnown := t.others[f]; {
 	case isEscaped && (isKnown || t.hasPath(PathOf(f))):
 	case !isEscaped && isPortable(key) && !t.conflicts(key):

@@ -24,13 +24,13 @@ var ErrDamaged = errors.New("damaged")
 
 // Record describes the content of one stored file. It is immutable once it is in the index.
 //
-// A record is a small blob of its own, so that the file's blob stays a plain image that 0.2.0-beta.2 reads.
-// A file of that release has no record.
+// A record is a small blob of its own, so that the file's blob stays a plain image that other programs can read.
+// A file without a record is served unverified.
 type Record struct {
 	Digest string `json:"sha256"` // in hexadecimal; empty: unknown
 	Size   int64  `json:"size"`   // in bytes
 	Owner  string `json:"owner,omitzero"`
-	// AwaitsDownload marks a result that no client has downloaded. Results of earlier releases never have it.
+	// AwaitsDownload marks a result that no client has downloaded.
 	AwaitsDownload bool `json:"awaits_download,omitzero"`
 	// AwaitedBy has the ShortHash of the id of each prompt for which such a result is kept. If it is empty, the prompts
 	// are unknown, and only a download allows the eviction.

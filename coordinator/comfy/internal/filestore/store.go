@@ -233,8 +233,8 @@ func (s *Store) cacheRecord(f file, record *Record) {
 	})
 }
 
-// ensureRecord returns the record of f like readRecord. If a stored file has no record, as in 0.2.0-beta.2,
-// it hashes the file and writes one. f is locked.
+// ensureRecord returns the record of f like readRecord. If a stored file has no record, it hashes the file and
+// writes one. f is locked.
 func (s *Store) ensureRecord(ctx context.Context, f file) (*Record, error) {
 	record, err := s.readRecord(ctx, f)
 	if _, isStored := s.entry(f); err != nil || record.Digest != "" || !isStored {
@@ -324,7 +324,7 @@ func (s *Store) OpenWithRecord(ctx context.Context, f file) (r io.ReadSeekCloser
 	return r, record, err
 }
 
-// Stat describes a stored file. The digest of a file of 0.2.0-beta.2 may be empty.
+// Stat describes a stored file. The digest is empty if the file has no record.
 func (s *Store) Stat(ctx context.Context, f file) (comfy.StoredFile, error) {
 	if known, _ := s.entry(f); known.record != nil {
 		return comfy.StoredFile{File: f, Digest: known.record.Digest, Size: known.size, Owner: known.record.Owner}, nil

@@ -29,18 +29,6 @@ const connectionSetting = "distorch.connection"
 const connectionElsewhere = connectionSetting + " was not saved: this page belongs to the coordinator, and the node pack reads the setting of the ComfyUI worker that it runs in. " +
 	"Open that worker's own page (`distorch comfy list` has its address) and set it there, or write the line into distorch.txt in its user directory."
 
-// forgetConnection removes a secret that an earlier release kept.
-func (s *Store) forgetConnection(ctx context.Context) error {
-	o, err := s.settings(ctx)
-	if err != nil {
-		return err
-	}
-	if clean := o.Without(connectionSetting); clean != o {
-		return s.writeFile(ctx, settingsFile, pyjson.Restore(clean.JSON()))
-	}
-	return nil
-}
-
 // settings reads what POST /settings wrote. s.settingsMu is held.
 func (s *Store) settings(ctx context.Context) (*jsonvalue.Object, error) {
 	ctx, cancel := context.WithTimeout(ctx, settingsTimeout)

@@ -50,11 +50,7 @@ func Open(ctx context.Context, cfg Config) (*Store, error) {
 	if err != nil {
 		return nil, err
 	}
-	s := &Store{cfg: cfg, mirror: m}
-	if err := s.forgetConnection(ctx); err != nil {
-		cfg.Log.Warn("cannot check the stored settings", "error", err)
-	}
-	return s, nil
+	return &Store{cfg: cfg, mirror: m}, nil
 }
 
 // Close closes the folder.
