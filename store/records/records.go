@@ -18,8 +18,7 @@
 //     refused it. One transaction writes it and deletes the prompt.
 //   - batches/...: each batch and its progress.
 //   - state/number and state/paused: the next prompt number, and the pause.
-//   - state/routes: the allowed path prefixes of node packs' routes.
-//   - state/storage-version: the storage version of these records and their blobs.
+//   - state/routes and state/storage-version: the allowed path prefixes of node packs' routes, and the format's version.
 //   - commit: the last transaction's id, by which a retry learns its outcome.
 package records
 
