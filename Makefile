@@ -137,7 +137,8 @@ image-push: ## REGISTRY=HOST/PATH: both to a registry, as `docker login` or `pod
 # Linking takes about a second per package, so $(call testsum,NAME) keeps the binaries in STORE/tests/NAME.
 # A lock keeps another checkout from replacing them meanwhile.
 lock = $(if $(shell mkdir -p '$(STORE)/tests' && command -v flock),flock -o '$(STORE)/tests/$1.lock')
-testsum = GOGC=400 $(lock) $(GO) run ./test/support/testsum -binaries '$(STORE)/tests/$1' -vet=off -p 4 -parallel 4 -shuffle=$(SEED) -timeout=20m \
+# The short form draws 30 inputs for each property instead of 100.
+testsum = GOGC=400 $(if $(short),RAPID_CHECKS=30) $(lock) $(GO) run ./test/support/testsum -binaries '$(STORE)/tests/$1' -vet=off -p 4 -parallel 4 -shuffle=$(SEED) -timeout=20m \
 	$(if $(short),-exec 'sh "$(CURDIR)/test/support/testsum/short.sh"')
 PKG ?= ./...
 any-of = $(subst $() ,|,$(strip $1))
@@ -179,7 +180,7 @@ UNINSTRUMENTED = $(call read-list,test/packages/uninstrumented.txt)
 
 # Fewer tests run at a time here, because the detector slows those that use real time. By default
 # it also makes every process sleep for 1 s at its exit, and the scripts start hundreds.
-race = CGO_ENABLED=1 CGO_CFLAGS="$${CGO_CFLAGS:--O2 -g -Wno-deprecated-declarations}" GORACE="atexit_sleep_ms=0 $$GORACE" \
+race = LONG_TESTS='long_tests.txt long_race_tests.txt' CGO_ENABLED=1 CGO_CFLAGS="$${CGO_CFLAGS:--O2 -g -Wno-deprecated-declarations}" GORACE="atexit_sleep_ms=0 $$GORACE" \
 	$(call testsum,race) -race $(patsubst %,-gcflags=%=-race=false,$(UNINSTRUMENTED)) -p 2 -parallel 2 \
 	-skip '$(call any-of,$(NO_RACE_TESTS))' $(TESTFLAGS) --
 

@@ -25,8 +25,11 @@ part_s3() { make test-s3; }
 part_fuzz() { make fuzz; }
 part_seeds() { make --keep-going test-days chaos chaos-queue; }
 
+# test-image links the NVML build, so the short form does not link and compress it again.
 part_install() {
-	make test-image dist SYSTEMS="linux/$(go env GOARCH)"
+	local nvml_cc=
+	[ "$TESTS" != short ] || nvml_cc=none
+	make test-image dist SYSTEMS="linux/$(go env GOARCH)" NVML_CC="$nvml_cc"
 	DISTORCH_BIN_DIR="$scratch" sh dist/install.sh
 	"$scratch/distorch" quickstart --out "$scratch/out"
 }

@@ -49,7 +49,7 @@ func TestGoFiles(t *testing.T) {
 			return
 		}
 		text := contents(t, name)
-		if generated.MatchString(text) {
+		if isGenerated(text) {
 			return
 		}
 		if n := strings.Count(text, "\n"); n > maxLines {
@@ -77,7 +77,7 @@ func TestLicence(t *testing.T) {
 			return
 		}
 		text := contents(t, name)
-		if generated.MatchString(text) {
+		if isGenerated(text) {
 			return
 		}
 		licence := "Apache-2.0"
@@ -143,6 +143,18 @@ func saysWhy(call *ast.CallExpr) (ok bool) {
 // brackets so that this file does not find itself.
 var unwanted = regexp.MustCompile(`\b([T]ODO|[F]IXME|[X]XX)\b|(?i:[p]laceholder|[n]ot implemented|[s]implified for|\b[f]or now\b|[i]n a real (system|implementation))|(^|[^A-Za-z0-9_.])/(?:[w]ork|[f]arm|[r]oot)/`)
 
+// findUnwanted returns the first match of unwanted in a line. A search for a part of each word comes first, because
+// the regular expression needs many seconds for the whole tree.
+func findUnwanted(line string) string {
+	lower := strings.ToLower(line)
+	for _, part := range []string{"odo", "ixme", "xxx", "laceholder", "ot implemented", "implified for", "or now", "n a real ", "ork/", "arm/", "oot/"} {
+		if strings.Contains(lower, part) {
+			return unwanted.FindString(line)
+		}
+	}
+	return ""
+}
+
 func TestUnwantedWords(t *testing.T) {
 	sources(t, func(name string, info fs.FileInfo) {
 		base := path.Base(name)
@@ -150,13 +162,13 @@ func TestUnwantedWords(t *testing.T) {
 			return
 		}
 		text := contents(t, name)
-		if bytes.IndexByte([]byte(text[:min(len(text), 8000)]), 0) >= 0 || generated.MatchString(text) {
+		if bytes.IndexByte([]byte(text[:min(len(text), 8000)]), 0) >= 0 || isGenerated(text) {
 			return
 		}
 		line := 0
 		for s := range strings.Lines(text) {
 			line++
-			if found := unwanted.FindString(s); found != "" {
+			if found := findUnwanted(s); found != "" {
 				t.Errorf("%s:%d: %q in %q", name, line, found, strings.TrimSpace(s))
 			}
 		}
@@ -165,12 +177,12 @@ func TestUnwantedWords(t *testing.T) {
 
 func TestUnwantedWordsAreFound(t *testing.T) {
 	for _, s := range []string{"// TO" + "DO: x", "a place" + "holder", "enough for" + " now", `open("/wo` + `rk/x")`, "/ro" + "ot/go"} {
-		if !unwanted.MatchString(s) {
+		if findUnwanted(s) == "" {
 			t.Errorf("%q passes", s)
 		}
 	}
 	for _, s := range []string{"a network/working set", "for nowhere", "root/x", "../work/x is relative", "a//work of art"} {
-		if found := unwanted.FindString(s); found != "" && !strings.Contains(s, "//") {
+		if found := findUnwanted(s); found != "" && !strings.Contains(s, "//") {
 			t.Errorf("%q is refused for %q", s, found)
 		}
 	}

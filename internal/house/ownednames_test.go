@@ -31,7 +31,8 @@ func TestNoUnownedNames(t *testing.T) {
 			return
 		}
 		for line := range strings.Lines(text) {
-			isCandidate := strings.Contains(line, "distorch") || strings.Contains(line, "PublisherId")
+			isImport := strings.HasPrefix(line, "\t\""+module+"/") && !strings.ContainsAny(line, "@: ")
+			isCandidate := !isImport && strings.Contains(line, "distorch") || strings.Contains(line, "PublisherId")
 			if isCandidate && !strings.Contains(line, schemaID) && unownedName.MatchString(line) {
 				t.Errorf("%s: the project does not own the name in %q; refer to the clone or to an archive of `make dist`", name, unownedName.FindString(line))
 			}

@@ -164,6 +164,10 @@ func contents(t *testing.T, name string) string {
 // generated is the mark that tools look for (go help generate).
 var generated = regexp.MustCompile(`(?m)^(//|#) Code generated .* DO NOT EDIT\.$`)
 
+func isGenerated(text string) bool {
+	return strings.Contains(text, " Code generated ") && generated.MatchString(text)
+}
+
 func parse(t *testing.T, name string) (*token.FileSet, *ast.File) {
 	t.Helper()
 	if parsedFiles[name] == nil {

@@ -38,12 +38,13 @@ const (
 func archive(t *testing.T, binary string, platforms ...string) (file string) {
 	t.Helper()
 	dir := t.TempDir()
-	content, err := os.ReadFile(binary)
-	if err != nil {
-		t.Fatal(err)
+	for name, source := range map[string]string{program: binary, nvmlProgram: own(t)} { // No test runs the NVML build.
+		content, err := os.ReadFile(source)
+		if err != nil {
+			t.Fatal(err)
+		}
+		write(t, filepath.Join(dir, name), content)
 	}
-	write(t, filepath.Join(dir, program), content)
-	write(t, filepath.Join(dir, nvmlProgram), content)
 	write(t, filepath.Join(dir, "usr", "share", "doc", program, "LICENSE"), []byte("terms"))
 	file = filepath.Join(t.TempDir(), "image.tar")
 	args := []string{"build", "-name", "registry.test/ai/distorch", "-version", testVersion, "-time", "1790000000", "-out", file}

@@ -37,21 +37,15 @@ func openDevice(t *testing.T, e *torch.Engine, id engine.DeviceID) engine.Sessio
 	return s
 }
 
-func TestOperationsAgainstReference(t *testing.T) {
-	s := open(t, torchtest.Engine(t, torch.Config{Threads: 2}))
-	enginetest.Operations(t, s, map[tensor.DType]float64{tensor.F32: 2e-6, tensor.BF16: 1.2e-2})
-}
-
-func TestStateCodecEqualsGo(t *testing.T) {
-	enginetest.StateCodec(t, map[string]engine.Session{"PyTorch": open(t, torchtest.Engine(t, torch.Config{Threads: 2}))})
-}
-
-func TestPackRGBOnPyTorch(t *testing.T) {
-	enginetest.PackRGB(t, open(t, torchtest.Engine(t, torch.Config{Threads: 1})))
-}
-
-func TestQuotients(t *testing.T) {
-	enginetest.Quotients(t, open(t, torchtest.Engine(t, torch.Config{Threads: 1})))
+// The subtests share a worker, because each start imports PyTorch.
+func TestOperations(t *testing.T) {
+	e := torchtest.Engine(t, torch.Config{Threads: 2})
+	t.Run("against the reference", func(t *testing.T) {
+		enginetest.Operations(t, open(t, e), map[tensor.DType]float64{tensor.F32: 2e-6, tensor.BF16: 1.2e-2})
+	})
+	t.Run("state codec", func(t *testing.T) { enginetest.StateCodec(t, map[string]engine.Session{"PyTorch": open(t, e)}) })
+	t.Run("pack RGB", func(t *testing.T) { enginetest.PackRGB(t, open(t, e)) })
+	t.Run("quotients", func(t *testing.T) { enginetest.Quotients(t, open(t, e)) })
 }
 
 func TestSessions(t *testing.T) {

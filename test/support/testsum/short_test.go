@@ -23,8 +23,12 @@ func TestShortOmitsOnlyListedTests(t *testing.T) {
 			t.Errorf("got %q and %v, want %q", got, err, flag+want)
 		}
 	}
+	t.Setenv("LONG_TESTS", "")
 	check("-test.v", "")
 	os.WriteFile("long_tests.txt", []byte("# Comment\n\nTestA/b\nTestC\n"), 0o644)
 	check("-test.v", " -test.skip=^$|^TestA$/^b$|^TestC$")
 	check("-test.skip=X", " -test.skip=X|^TestA$/^b$|^TestC$")
+	os.WriteFile("more.txt", []byte("TestD\n"), 0o644)
+	t.Setenv("LONG_TESTS", "long_tests.txt missing.txt more.txt")
+	check("-test.v", " -test.skip=^$|^TestA$/^b$|^TestC$|^TestD$")
 }
