@@ -11,6 +11,7 @@ import (
 	"testing"
 
 	. "github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/test/support/sweep"
 )
 
 // borrowed are the bytes of tiers that rest on other nodes.
@@ -159,7 +160,8 @@ func borrowingProblem(r *rand.Rand, objective ObjectiveKind) Problem {
 // lenders is below the bound or, with none, faster.
 func TestOracleMembersBorrow(t *testing.T) {
 	failed, groups := map[string]int{}, 0
-	for seed := range uint64(borrowingInstances) {
+	seeds := sweep.Seeds(t, borrowingInstances/3, borrowingInstances)
+	for seed := range uint64(seeds) {
 		r := rand.New(rand.NewPCG(seed, 29))
 		p := borrowingProblem(r, objectives[seed%uint64(len(objectives))])
 		plan, err := Place(p, Options{SkipLosses: true})
@@ -181,7 +183,7 @@ func TestOracleMembersBorrow(t *testing.T) {
 		}
 	}
 	t.Attr("groups", fmt.Sprintf("%d plans have members that borrow", groups))
-	if groups < borrowingInstances/30 {
+	if groups < seeds/30 {
 		t.Errorf("%d plans with members that borrow are too few", groups)
 	}
 }

@@ -12,6 +12,7 @@ import (
 	"testing"
 
 	. "github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/test/support/sweep"
 )
 
 // wideCases are what lies outside the exact class; each takes a problem there.
@@ -132,7 +133,8 @@ func TestOracleWide(t *testing.T) {
 // TestOracleRemote checks plans that may borrow other nodes' memory: no worse than without it, and the bound below both.
 func TestOracleRemote(t *testing.T) {
 	failed, borrowed := map[string]int{}, 0
-	for seed := range uint64(wideInstances / 4) {
+	seeds := sweep.Seeds(t, wideInstances/12, wideInstances/4)
+	for seed := range uint64(seeds) {
 		r := rand.New(rand.NewPCG(seed, 17))
 		p := randomProblem(r, objectives[seed%uint64(len(objectives))])
 		if r.IntN(4) > 0 { // or few need to borrow
@@ -170,7 +172,7 @@ func TestOracleRemote(t *testing.T) {
 		}
 	}
 	t.Attr("borrowed", fmt.Sprintf("%d stages stream from other nodes", borrowed))
-	if borrowed < wideInstances/100 {
+	if borrowed < seeds/25 {
 		t.Errorf("%d stages that stream from other nodes are too few", borrowed)
 	}
 }

@@ -9,6 +9,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/distorch/distorch/test/support/sweep"
 )
 
 // gpuNode adds a node that computes on one GPU, and whose CPU only holds blocks.
@@ -130,8 +132,8 @@ func TestPlansThatFreeMemoryComeFirst(t *testing.T) {
 // If a plan predicts that it continues without a node, the loss of that node gives a new plan.
 func TestPromisedPlanExistsAfterALoss(t *testing.T) {
 	t.Parallel()
-	promises := 0
-	for seed := range uint64(30) {
+	promises, seeds := 0, sweep.Seeds(t, 10, 30)
+	for seed := range uint64(seeds) {
 		r := rand.New(rand.NewPCG(seed, 0))
 		c := newCluster()
 		for i := range 2 + r.IntN(2) {
@@ -154,7 +156,7 @@ func TestPromisedPlanExistsAfterALoss(t *testing.T) {
 			}
 		}
 	}
-	if promises < 15 {
-		t.Errorf("only %d plans promise to continue, want at least 15", promises)
+	if promises < seeds/2 {
+		t.Errorf("only %d plans promise to continue, want at least %d", promises, seeds/2)
 	}
 }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/planner"
+	"github.com/distorch/distorch/test/support/sweep"
 )
 
 // placeStep returns the step time of FLUX.1-dev on the nodes of a cluster file. rest follows the list of nodes.
@@ -51,17 +52,19 @@ func TestMoreNodesAreNeverSlower(t *testing.T) {
 			"groups: [{name: rack, kind: rack, nodes: [a, b], rate: 1gbps}]",
 		},
 	} {
-		before, after := placeStep(t, c.objective, c.nodes, c.rest), placeStep(t, c.objective, append(c.nodes, c.more...), c.rest)
-		if after > before*(1+1e-9) {
-			t.Errorf("%s: a step takes %g s, and %g s with more nodes", name, before, after)
-		}
+		t.Run(name, func(t *testing.T) {
+			before, after := placeStep(t, c.objective, c.nodes, c.rest), placeStep(t, c.objective, append(c.nodes, c.more...), c.rest)
+			if after > before*(1+1e-9) {
+				t.Errorf("a step takes %g s, and %g s with more nodes", before, after)
+			}
+		})
 	}
 }
 
 func TestRandomFurtherNodesAreNeverSlower(t *testing.T) {
 	t.Parallel()
 	gpus, nics := []string{"rtx3060", "rtx3090", "rtx4090", "rtx5090"}, []string{"100mbps", "1gbps", "10gbps", "100gbps"}
-	for seed := range uint64(12) {
+	for seed := range uint64(sweep.Seeds(t, 3, 12)) {
 		r := rand.New(rand.NewPCG(seed, 1))
 		objective := []placement.ObjectiveKind{placement.ObjectiveLatency, placement.ObjectivePair, placement.ObjectiveThroughput}[seed%3]
 		var nodes []string
