@@ -12,7 +12,6 @@ import (
 	"testing"
 
 	. "github.com/distorch/distorch/placement"
-	"github.com/distorch/distorch/test/support/sweep"
 )
 
 // card is a device that is taken for a node.
@@ -87,8 +86,7 @@ func takenApart(p Problem, several bool) *oracle {
 // side.
 func TestOracleCards(t *testing.T) {
 	failed, apart := map[string]int{}, 0
-	seeds := sweep.Seeds(t, 48, 120)
-	for seed := range uint64(seeds) {
+	for seed := range uint64(120) {
 		objective := objectives[seed%uint64(len(objectives))]
 		r := rand.New(rand.NewPCG(seed, 31))
 		p := sharedProblem(r, objective)
@@ -121,7 +119,7 @@ func TestOracleCards(t *testing.T) {
 			report(t, failed, "certificate", seed, p, plan, fmt.Errorf("a bound of %.12g, the optimum is %.12g", plan.Certificate.LowerBound, want.value))
 		}
 	}
-	if apart < seeds/12 {
+	if apart < 10 {
 		t.Errorf("%d plans with nodes taken apart are too few", apart)
 	}
 }
