@@ -606,6 +606,7 @@ def gather(forwards: list[Request], futures: list, stop: threading.Event | None)
                 comfy.model_management.throw_exception_if_processing_interrupted()
             elif stop.is_set():
                 raise Cancelled("cancelled", "canceled")
+            endpoint_state.waiter.check_gpu()
             overdue = [f for f in forwards if polled > (f.end or math.inf)]
             if overdue:
                 raise overdue[0].named(ClusterError("no answer within the deadline", "deadline"))

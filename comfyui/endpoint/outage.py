@@ -134,6 +134,7 @@ class Waiter:
         self._node: str | None = None  # The node that shows the text. A cancelled node ends before its wait does.
         self._settled_at = -math.inf
         self._is_disabled = False
+        self._explain_loss: Callable[[], str] | None = None
 
     def describe(self) -> str:
         """Returns what the prompt waits for, or ""."""
@@ -150,6 +151,21 @@ class Waiter:
             yield
         finally:
             self._is_disabled = before
+
+    @contextlib.contextmanager
+    def watching(self, explain_loss: Callable[[], str]) -> Iterator[None]:
+        """Surrounds a node whose model only one GPU may compute. explain_loss returns a clause once it is lost."""
+        before = self._explain_loss
+        self._explain_loss = explain_loss
+        try:
+            yield
+        finally:
+            self._explain_loss = before
+
+    def check_gpu(self) -> None:
+        """Raises ClusterError if the watched GPU is lost, because the coordinator would wait for its return."""
+        if (explain := self._explain_loss) is not None and (cause := explain()):
+            raise ClusterError(cause, "unavailable")
 
     def retry(
         self,

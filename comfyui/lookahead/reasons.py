@@ -178,6 +178,8 @@ class Reason(enum.Enum):
     NOT_SHARED = "only {place} computed"
     RESULT_LOST = "its decoded result was lost on its way"
     GPU_UNUSABLE = "{gpu} cannot use its GPU"
+    GPU_EXCLUDED = "{gpu} has failed a check"
+    GPU_SILENT = "{gpu} does not answer, or is paused"
     INTERNAL_ERROR = "distorch's scheduler has had an internal error"
     CHECK_NOT_PREPARED = "The check cannot start: {error}"
     CHECK_FAILED = "The check did not finish: {error}"

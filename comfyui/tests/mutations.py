@@ -59,6 +59,12 @@ FAULTS = {
         "if False and not self._running",
         f"{SPLIT_MODELS}.test_a_prompt_restarts_in_comfyui_after_its_pc_is_lost",
     ),
+    "awaited-lost-pc": Fault(
+        "core/cluster_events.py",
+        "    _stop_lost_split_model(state)\n",
+        "",
+        f"{SPLIT_MODELS}.test_a_prompt_restarts_in_comfyui_after_its_pc_is_lost",
+    ),
     "ignored-node-inputs": Fault(
         "executor/output_adoption.py",
         'find_difference(own["key"], of_child["key"])',

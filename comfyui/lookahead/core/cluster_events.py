@@ -21,6 +21,7 @@ from .workers import jobs, ownership
 def read_cluster(state: State, event: events.ClusterRead) -> None:
     previous = state.household
     _set_household(state, event.household)
+    _stop_lost_split_model(state)
     _leave_lost_gpus(state)
     _forget_outdated_failures(state, previous)
     if devices := sorted(gpu.identity.device for gpu in state.household.usable):
@@ -41,9 +42,22 @@ def _set_household(state: State, household: Household) -> None:
     switched_off = {gpu.name for gpu in household.gpus if not gpu.is_on}
     state.gpus_to_free = (state.gpus_to_free | were_on) & switched_off
     state.household = household
+    if (running := state.running) is not None and running.gpu in household.excluded:
+        running.gpu_loss = Reason.GPU_EXCLUDED(gpu=running.gpu)
     for job in list(state.jobs.values()):
         if job.gpu in household.excluded:
             jobs.drop(state, job, "its GPU has failed a check")
+
+
+def _stop_lost_split_model(state: State) -> None:
+    """The coordinator would hold the requests of a deployment that only one GPU may run until that GPU returns."""
+    running = state.running
+    if running is None or not running.gpu or running.gpu_loss or running.route.is_required:
+        return
+    if running.gpu not in state.household.others:
+        gpu = state.household.find(name := running.gpu)
+        absence = gpu.absence if gpu else ""
+        running.gpu_loss = Reason.LEFT_OUT(gpu=name, absence=absence) if absence else Reason.GPU_SILENT(gpu=name)
 
 
 def _leave_lost_gpus(state: State) -> None:

@@ -136,6 +136,7 @@ class Running:
     job: Job | None = None  # The job whose results it adopts, until one has missed.
     taken_job: Job | None = None  # The same, also after a miss.
     gpu: str = ""  # The only GPU that its split model may use.
+    gpu_loss: str = ""  # A clause on why the split model must stop waiting for that GPU.
     chosen_gpu: str = ""  # The one of Run on or of its route, or EVERY_GPU while all compute together.
     chosen_since: float = 0.0
     has_had_chosen_job: bool = False

@@ -145,6 +145,7 @@ def place(state: State, running: Running, event: events.TurnPlaced) -> None:
     running.job = event.job
     running.taken_job = event.job
     running.gpu = event.gpu
+    running.gpu_loss = ""
     running.is_delegated = event.is_delegated
     running.is_placed = True
     wanted = Loaded.of(running.item.plan)

@@ -379,9 +379,12 @@ class Turn(progress.ProgressHandler):
 
     async def _compute_or_stop(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
         """Interrupts the run if another route should take the prompt. ComfyUI then logs no error, and sends none."""
-        can_return = self._can_return and self._substitution is not None and node in self._substitution.moved
+        is_moved = self._substitution is not None and node in self._substitution.moved
+        can_return = self._can_return and is_moved
+        waiter = endpoint_state.waiter
+        watched = waiter.watching(self._explain_gpu_loss) if is_moved else contextlib.nullcontext()
         try:
-            with endpoint_state.waiter.disabled() if can_return else contextlib.nullcontext():
+            with watched, waiter.disabled() if can_return else contextlib.nullcontext():
                 return await self._compute(node, call, instance, inputs)
         except (comfy.model_management.InterruptProcessingException, Unavailable):
             raise
@@ -392,6 +395,9 @@ class Turn(progress.ProgressHandler):
             elif not self._leave_full_gpu(node, error):
                 raise
         raise comfy.model_management.InterruptProcessingException  # The error's frames would keep the node's tensors.
+
+    def _explain_gpu_loss(self) -> str:
+        return self._dispatcher.query(lambda state: state.running.gpu_loss if state.running else "")
 
     def _return_to_comfyui(self, node: str, reason: str) -> None:
         name = graph.describe_node(self._item.prompt, node)

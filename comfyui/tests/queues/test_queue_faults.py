@@ -37,7 +37,7 @@ class WrongJobs(Scene):
         self.comfyui.open_gate(gate)
         result = self.comfyui.wait_for_result(prompt_id)
         self.assert_local(result)
-        self.assertIn("was replaced after it was sampled ahead", self.read_log())
+        self.assertIn(f"another result of UNETLoader on {OTHER_PC}", result.text)
         self.assertGreater(measure_error(result.values, before.values), 1e-2)
         self.assert_like_alone([prompt], [result])
         self.rig.settle()

@@ -106,7 +106,7 @@ class SplitModels(Scene):
         result = self.comfyui.wait_for_result(prompt_id)
         self.assert_counts(result, STEPS, 2)
         self.assert_like_alone([prompt], [result])
-        self.assertIn("computed with ComfyUI's own model", result.text)
+        self.assertIn(f"computed with ComfyUI's own model: {OTHER_PC} ", result.text)
         self.assertEqual(result.classes.count("SaveLatent"), 1)
         self.assertEqual(result.select("load"), [], "ComfyUI's own model was cached")
 

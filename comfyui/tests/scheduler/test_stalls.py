@@ -257,13 +257,13 @@ class DirectChild(Stalls):
 
 
 class Agent(Stalls):
-    def test_the_tab_names_a_silent_agent(self):
+    def test_a_split_model_leaves_a_silent_agent_and_the_tab_names_it(self):
         self.reach_turn()
         self.step([1])
         self.pass_time(30)
-        self.assertEqual(self.read_tab()["failures"], [])
+        self.assertEqual((self.state.running.gpu_loss, self.read_tab()["failures"]), ("", []))
         self.pass_time(MAX_WAIT_SECONDS - 30)
-        self.assertEqual(self.read_readiness(), f"failed: {STALL}.")
+        self.assertEqual((self.state.running.gpu_loss, self.read_readiness()), (STALL, f"failed: {STALL}."))
 
 
 class NodeOutputs(Script):

@@ -110,8 +110,14 @@ def _choose_grace(running: Running) -> Grace:
     return Grace.FASTER if running.route.cause is Cause.SPEED and not running.item.run_on else Grace.FIXED
 
 
+def stop_stalled_split_model(state: State) -> None:
+    """Ends the requests of a split model on one silent agent, so that the prompt restarts in ComfyUI."""
+    if (running := state.running) is not None and (gpu := find_stalled_agent(state)):
+        running.gpu_loss = running.gpu_loss or describe(gpu)
+
+
 def find_stalled_agent(state: State) -> str:
-    """Returns the GPU whose split model has stalled, or "". Only the coordinator can end such a run."""
+    """Returns the GPU whose split model has stalled, or ""."""
     running = state.running
     if running is None or not running.gpu or running.pace.is_between_samplers:
         return ""

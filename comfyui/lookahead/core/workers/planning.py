@@ -38,6 +38,7 @@ def plan(state: State, tick: events.Tick) -> None:
     stalls.measure_guest_starts(state, tick.starting_guests)
     for gpu in stalls.list_late_guests(state):
         child_events.apply_loss(state, state.pool.kill_starting_guest(state.now, state.pool.find_worker(gpu)))
+    stalls.stop_stalled_split_model(state)
     idle_jobs.cancel_unwanted(state)
     lifetimes.forget_agents_models(state)
     route_events.prepare(state)
