@@ -6,6 +6,7 @@ package agent
 import (
 	"context"
 
+	"github.com/distorch/distorch/agent/device"
 	"github.com/distorch/distorch/internal/base/awake"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
@@ -14,7 +15,8 @@ import (
 func (a *Agent) sampleUsage() *pb.NodeUsage {
 	a.watched.Store(true)
 	donated, _ := a.memory.Use()
-	usage := &pb.NodeUsage{DonatedBytes: uint64(donated)}
+	system, _ := device.RAM() // After an error, the commit limit counts as absent.
+	usage := &pb.NodeUsage{DonatedBytes: uint64(donated), CommittableBytes: uint64(system.Committable)}
 	for _, u := range a.devices {
 		s, err := u.open()
 		if err != nil || s == nil {

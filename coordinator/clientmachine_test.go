@@ -4,6 +4,7 @@
 package coordinator
 
 import (
+	"context"
 	"strings"
 	"testing"
 
@@ -49,6 +50,31 @@ func testClientMachine(t *testing.T) {
 	if err := co.SetClientMachine(OnBehalf(t.Context(), "studio"), []string{"c"}); status.Code(err) != codes.NotFound {
 		t.Errorf("a report of an unknown node: %v", err)
 	}
+}
+
+func TestOnlyTheClientsWindowsNodeHasTheCommitLimit(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		c := newCluster(t)
+		co, ctx := c.new("b:7801"), OnBehalf(t.Context(), "studio")
+		co.cfg.Stats = func(context.Context, string, string, *pb.StageStatsRequest) (*pb.StageStatsResponse, error) {
+			return &pb.StageStatsResponse{Usage: &pb.NodeUsage{CommittableBytes: 5 << 30}}, nil
+		}
+		for name, platform := range map[string]string{"attic": "windows/amd64", "den": "windows/amd64", "wsl": "linux/amd64"} {
+			put(c, store.NodeKey(name), &pb.NodeRecord{Id: name, Name: name, Platform: platform})
+		}
+		if err := co.SetClientMachine(ctx, []string{"den", "wsl"}); err != nil {
+			t.Fatal(err)
+		}
+		list, err := co.ListNodes(ctx, &pb.ListNodesRequest{CommitLimit: true})
+		if err != nil || len(list.GetNodes()) != 3 {
+			t.Fatal(list, err)
+		}
+		for i, want := range []uint64{0, 5 << 30, 0} {
+			if n := list.Nodes[i]; n.CommittableBytes != want {
+				t.Errorf("%s can commit %d bytes, want %d", n.Record.Name, n.CommittableBytes, want)
+			}
+		}
+	})
 }
 
 func TestClientsComfyUIStaysRecorded(t *testing.T) {

@@ -7,6 +7,7 @@ import (
 	"cmp"
 	"context"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/distorch/distorch/coordinator/internal/clusterstate"
@@ -19,6 +20,9 @@ import (
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
 )
+
+// commitLimitTimeout is how long a list of nodes waits for an agent's commit limit.
+const commitLimitTimeout = 500 * time.Millisecond
 
 // nodeService lists and removes nodes, and passes calls on to their agents.
 type nodeService struct {
@@ -52,10 +56,27 @@ func (s *nodeService) listNodes(ctx context.Context, req *pb.ListNodesRequest) (
 	if req.GetSigns() {
 		s.monitor.AddHealth(ctx, out.Nodes, s.agents.canProbe())
 	}
+	if req.GetCommitLimit() {
+		s.addCommitLimits(ctx, st, out.Nodes)
+	}
 	slices.SortFunc(out.Nodes, func(a, b *pb.NodeStatus) int {
 		return cmp.Or(cmp.Compare(a.Record.Name, b.Record.Name), cmp.Compare(a.Record.Id, b.Record.Id))
 	})
 	return out, nil
+}
+
+// addCommitLimits asks the Windows agents on the calling client's machine for their commit limit.
+// It changes too often to be stored in etcd.
+func (s *nodeService) addCommitLimits(ctx context.Context, st *store.State, nodes []*pb.NodeStatus) {
+	ctx, cancel := context.WithTimeout(ctx, commitLimitTimeout)
+	defer cancel()
+	own := clientMachine(st, clientOf(ctx))
+	for _, n := range nodes {
+		if r := n.GetRecord(); own.Has(r.GetName()) && strings.HasPrefix(r.GetPlatform(), "windows/") {
+			res, _ := s.agents.Stats(ctx, r.GetAddress(), r.GetId(), &pb.StageStatsRequest{Usage: true}) // After an error, the limit is unknown.
+			n.CommittableBytes = res.GetUsage().GetCommittableBytes()
+		}
+	}
 }
 
 // measureLink implements [Coordinator.MeasureLink].

@@ -49,8 +49,8 @@ type nodeView struct {
 	ConfinesGuests  bool      `json:"confines_guests,omitempty"`
 	AllowsAllNodes  bool      `json:"allows_all_nodes,omitempty"`
 
-	// CommittableBytes is the further memory that Windows can commit now, if the node runs in this coordinator's process.
-	CommittableBytes int64 `json:"committable_bytes,omitempty"`
+	// CommittableBytes is the further memory that Windows can commit now, if the node runs on the calling client's machine.
+	CommittableBytes uint64 `json:"committable_bytes,omitempty"`
 }
 
 type linkView struct {
@@ -77,7 +77,7 @@ type deviceView struct {
 }
 
 func (s *Server) nodes(w http.ResponseWriter, r *http.Request, c Client) error {
-	all, err := s.cfg.Control.ListNodes(r.Context(), &pb.ListNodesRequest{})
+	all, err := s.cfg.Control.ListNodes(r.Context(), &pb.ListNodesRequest{CommitLimit: true})
 	if err != nil {
 		return err
 	}
@@ -94,6 +94,7 @@ func (s *Server) nodes(w http.ResponseWriter, r *http.Request, c Client) error {
 		v := nodeView{Name: n.Record.Name, ID: n.Record.Id, NodeName: n.Record.Name, NodeID: n.Record.Id, Address: n.Record.Address, State: "ready", Devices: []deviceView{}, Models: append([]string{}, n.Models...)}
 		v.Condition, v.Version = problems.Condition(n.Record, n.Problems), n.Record.Version
 		v.DirectJobs = coordinator.DirectJobsOf(n.Record, c.Name)
+		v.CommittableBytes = n.GetCommittableBytes()
 		v.ConfinesGuests = n.Record.GetDirectJobs().GetConfinesReads()
 		v.AllowsAllNodes = n.Record.GetDirectJobs().GetAllowsAllNodes()
 		if rate := n.GetLink().GetNicBytesPerSecond(); rate > 0 {
@@ -109,9 +110,6 @@ func (s *Server) nodes(w http.ResponseWriter, r *http.Request, c Client) error {
 		}
 		if n.Record.Id == local {
 			v.CoordinatorHost, _ = os.Hostname() // clients also compare addresses
-			if s.cfg.ReadCommittable != nil {
-				v.CommittableBytes = s.cfg.ReadCommittable()
-			}
 		}
 		for _, d := range n.Record.Lost {
 			lost := deviceView{Name: d.Name, Kind: d.Kind, Model: d.Model, Class: []string{}, Lost: d.Reason, OtherUse: d.OtherUse}

@@ -15,7 +15,7 @@ type versionedControl struct{ Control }
 
 func (versionedControl) ListNodes(context.Context, *pb.ListNodesRequest) (*pb.ListNodesResponse, error) {
 	return &pb.ListNodesResponse{Nodes: []*pb.NodeStatus{{Record: &pb.NodeRecord{
-		Id: "a1", Name: "attic", Version: "0.2.0", Devices: []*pb.Device{{Name: "cpu"}, {Name: "cuda:0"}},
+		Name: "attic", Version: "0.2.0", Devices: []*pb.Device{{Name: "cpu"}, {Name: "cuda:0"}},
 		SeenDevices: []*pb.SeenDevice{{UsedAs: "cuda:0", DriverVersion: "580.65"}},
 	}}}}, nil
 }
@@ -28,22 +28,5 @@ func TestNodesHaveAgentAndDriverVersions(t *testing.T) {
 	}
 	if n := list.Nodes[0]; n.Version != "0.2.0" || n.Devices[0].Driver != "" || n.Devices[1].Driver != "580.65" {
 		t.Errorf("the node is %+v", n)
-	}
-}
-
-func TestOnlyTheCoordinatorsOwnNodeHasTheCommitLimit(t *testing.T) {
-	for local, want := range map[string]int64{"a1": 5 << 30, "other": 0} {
-		r := newRig(t, func(c *Config) {
-			c.Control = versionedControl{c.Control}
-			c.LocalNode = func() string { return local }
-			c.ReadCommittable = func() int64 { return 5 << 30 }
-		})
-		var list struct{ Nodes []nodeView }
-		if err := json.Unmarshal(r.do("all", "GET", "/v1/nodes", nil).body, &list); err != nil {
-			t.Fatal(err)
-		}
-		if got := list.Nodes[0].CommittableBytes; got != want {
-			t.Errorf("beside the node %s, a1 can commit %d bytes, want %d", local, got, want)
-		}
 	}
 }

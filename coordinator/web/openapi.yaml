@@ -2748,7 +2748,7 @@ components:
         node_name: {type: string, description: "the same as name, as all answers call it"}
         node_id: {type: string, description: "the same as id, as all answers call it"}
         address: {type: string}
-        committable_bytes: {type: integer, description: "the further memory that Windows can commit now, if the node runs in the process of the answering coordinator"}
+        committable_bytes: {type: integer, description: "the further memory that Windows can commit now, if the calling client has reported the node as one of its own machine"}
         coordinator_host: {type: string, description: "the host name, if the node runs in the process of the answering coordinator"}
         condition: {type: string, description: "why the node cannot help: unreachable, paused, gpu_unused or other_protocol"}
         version: {type: string, description: the version of its agent}

@@ -160,8 +160,6 @@ type Config struct {
 
 	// LocalNode returns the id of the agent in this process, or "". It may be nil.
 	LocalNode func() string
-	// ReadCommittable returns the further bytes that this machine can commit, or 0 without such a limit. It may be nil.
-	ReadCommittable func() int64
 }
 
 // Server is the endpoint.

@@ -295,8 +295,6 @@ func (c Coordinator) newWebServer(co *coordinator.Coordinator, ep *endpoint.Serv
 		Control: co, Forwards: ep, Clients: clients, BlobDir: filepath.Join(c.Dir.Path(), "blobs"), LoRAs: brought, Log: c.Log, Coordinators: all,
 		Dashboard: dashboard, Farm: ui, Results: ep.Results(), Uploads: brought.Uploads(), LocalNode: c.localAgentID,
 		Streams: web.Streams{Open: web.StreamOpener(co, ep), EncodeText: ui.EncodeText, Peers: relay.Streams},
-
-		ReadCommittable: readCommittable,
 	})
 	return brought, ws, err
 }

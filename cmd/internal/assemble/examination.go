@@ -7,7 +7,6 @@ import (
 	"context"
 	"errors"
 
-	"github.com/distorch/distorch/agent/device"
 	"github.com/distorch/distorch/agent/diagnose"
 	"github.com/distorch/distorch/agent/engine/torch"
 	"github.com/distorch/distorch/agent/examine"
@@ -31,12 +30,6 @@ func Examination(cfg *config.Config, dir identity.Dir, version string) examine.C
 		Off:     devicesTurnedOff(cfg),
 		Kernels: func() []diagnose.KernelTrial { return storedTrials(cfg.DataDir) },
 	}
-}
-
-// readCommittable implements web.Config.ReadCommittable.
-func readCommittable() int64 {
-	ram, _ := device.RAM() // After an error, the limit counts as absent.
-	return int64(ram.Committable)
 }
 
 func devicesTurnedOff(cfg *config.Config) (names []string) {

@@ -848,7 +848,7 @@ export type Node = {
   address: string;
   /** its owner lets direct jobs use the nodes of all installed packs */
   allows_all_nodes?: boolean;
-  /** the further memory that Windows can commit now, if the node runs in the process of the answering coordinator */
+  /** the further memory that Windows can commit now, if the calling client has reported the node as one of its own machine */
   committable_bytes?: number;
   /** why the node cannot help: unreachable, paused, gpu_unused or other_protocol */
   condition?: string;

@@ -6568,7 +6568,8 @@ func (*ResumeTokenResponse) Descriptor() ([]byte, []int) {
 
 type ListNodesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Signs         bool                   `protobuf:"varint,130,opt,name=signs,proto3" json:"signs,omitempty"` // with the signs of life of each node
+	Signs         bool                   `protobuf:"varint,130,opt,name=signs,proto3" json:"signs,omitempty"`                                // with the signs of life of each node
+	CommitLimit   bool                   `protobuf:"varint,970,opt,name=commit_limit,json=commitLimit,proto3" json:"commit_limit,omitempty"` // with committable_bytes of the nodes on the calling client's machine
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -6610,18 +6611,26 @@ func (x *ListNodesRequest) GetSigns() bool {
 	return false
 }
 
+func (x *ListNodesRequest) GetCommitLimit() bool {
+	if x != nil {
+		return x.CommitLimit
+	}
+	return false
+}
+
 type NodeStatus struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Record        *NodeRecord            `protobuf:"bytes,1,opt,name=record,proto3" json:"record,omitempty"`
-	Link          *LinkRecord            `protobuf:"bytes,2,opt,name=link,proto3" json:"link,omitempty"`
-	Models        []string               `protobuf:"bytes,3,rep,name=models,proto3" json:"models,omitempty"`
-	Cordoned      bool                   `protobuf:"varint,130,opt,name=cordoned,proto3" json:"cordoned,omitempty"`                          // it gets no new stages
-	Draining      bool                   `protobuf:"varint,131,opt,name=draining,proto3" json:"draining,omitempty"`                          // and those that it has are moved away
-	Signs         *NodeSigns             `protobuf:"bytes,132,opt,name=signs,proto3" json:"signs,omitempty"`                                 // with ListNodesRequest.signs
-	RunsComfyui   bool                   `protobuf:"varint,740,opt,name=runs_comfyui,json=runsComfyui,proto3" json:"runs_comfyui,omitempty"` // the ComfyUI that reported its machine last runs on this node's machine
-	Problems      []*Finding             `protobuf:"bytes,920,rep,name=problems,proto3" json:"problems,omitempty"`                           // all that limits its use, including NodeRecord.problems
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	Record           *NodeRecord            `protobuf:"bytes,1,opt,name=record,proto3" json:"record,omitempty"`
+	Link             *LinkRecord            `protobuf:"bytes,2,opt,name=link,proto3" json:"link,omitempty"`
+	Models           []string               `protobuf:"bytes,3,rep,name=models,proto3" json:"models,omitempty"`
+	Cordoned         bool                   `protobuf:"varint,130,opt,name=cordoned,proto3" json:"cordoned,omitempty"`                                         // it gets no new stages
+	Draining         bool                   `protobuf:"varint,131,opt,name=draining,proto3" json:"draining,omitempty"`                                         // and those that it has are moved away
+	Signs            *NodeSigns             `protobuf:"bytes,132,opt,name=signs,proto3" json:"signs,omitempty"`                                                // with ListNodesRequest.signs
+	RunsComfyui      bool                   `protobuf:"varint,740,opt,name=runs_comfyui,json=runsComfyui,proto3" json:"runs_comfyui,omitempty"`                // the ComfyUI that reported its machine last runs on this node's machine
+	Problems         []*Finding             `protobuf:"bytes,920,rep,name=problems,proto3" json:"problems,omitempty"`                                          // all that limits its use, including NodeRecord.problems
+	CommittableBytes uint64                 `protobuf:"varint,970,opt,name=committable_bytes,json=committableBytes,proto3" json:"committable_bytes,omitempty"` // of its NodeUsage, with ListNodesRequest.commit_limit; 0 if it is unknown
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *NodeStatus) Reset() {
@@ -6708,6 +6717,13 @@ func (x *NodeStatus) GetProblems() []*Finding {
 		return x.Problems
 	}
 	return nil
+}
+
+func (x *NodeStatus) GetCommittableBytes() uint64 {
+	if x != nil {
+		return x.CommittableBytes
+	}
+	return 0
 }
 
 // NodeSigns are three signs of life, each of which can be wrong by itself.
@@ -11522,9 +11538,10 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\x13RevokeTokenResponse\",\n" +
 	"\x12ResumeTokenRequest\x12\x16\n" +
 	"\x06client\x18\x01 \x01(\tR\x06client\"\x15\n" +
-	"\x13ResumeTokenResponse\")\n" +
+	"\x13ResumeTokenResponse\"M\n" +
 	"\x10ListNodesRequest\x12\x15\n" +
-	"\x05signs\x18\x82\x01 \x01(\bR\x05signs\"\xc2\x02\n" +
+	"\x05signs\x18\x82\x01 \x01(\bR\x05signs\x12\"\n" +
+	"\fcommit_limit\x18\xca\a \x01(\bR\vcommitLimit\"\xf0\x02\n" +
 	"\n" +
 	"NodeStatus\x12/\n" +
 	"\x06record\x18\x01 \x01(\v2\x17.distorch.v1.NodeRecordR\x06record\x12+\n" +
@@ -11534,7 +11551,8 @@ const file_distorch_v1_control_proto_rawDesc = "" +
 	"\bdraining\x18\x83\x01 \x01(\bR\bdraining\x12-\n" +
 	"\x05signs\x18\x84\x01 \x01(\v2\x16.distorch.v1.NodeSignsR\x05signs\x12\"\n" +
 	"\fruns_comfyui\x18\xe4\x05 \x01(\bR\vrunsComfyui\x121\n" +
-	"\bproblems\x18\x98\a \x03(\v2\x14.distorch.v1.FindingR\bproblems\"\x94\x01\n" +
+	"\bproblems\x18\x98\a \x03(\v2\x14.distorch.v1.FindingR\bproblems\x12,\n" +
+	"\x11committable_bytes\x18\xca\a \x01(\x04R\x10committableBytes\"\x94\x01\n" +
 	"\tNodeSigns\x12#\n" +
 	"\rlease_seconds\x18\x01 \x01(\x01R\fleaseSeconds\x12,\n" +
 	"\x12lease_left_seconds\x18\x02 \x01(\x01R\x10leaseLeftSeconds\x12\x1c\n" +

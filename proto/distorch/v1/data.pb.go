@@ -3678,14 +3678,15 @@ func (x *StageStatsResponse) GetUsage() *NodeUsage {
 
 // NodeUsage is a sample of a node's memory accounts and compute time. It is never stored in etcd.
 type NodeUsage struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	UptimeSeconds float64                `protobuf:"fixed64,1,opt,name=uptime_seconds,json=uptimeSeconds,proto3" json:"uptime_seconds,omitempty"` // monotonic clock of the sample
-	Devices       []*DeviceUsage         `protobuf:"bytes,2,rep,name=devices,proto3" json:"devices,omitempty"`
-	RamUsedBytes  uint64                 `protobuf:"varint,3,opt,name=ram_used_bytes,json=ramUsedBytes,proto3" json:"ram_used_bytes,omitempty"` // of the node's RAM account, including donated_bytes
-	DonatedBytes  uint64                 `protobuf:"varint,4,opt,name=donated_bytes,json=donatedBytes,proto3" json:"donated_bytes,omitempty"`   // RAM that holds blocks of other nodes
-	InUse         bool                   `protobuf:"varint,5,opt,name=in_use,json=inUse,proto3" json:"in_use,omitempty"`                        // a run is open, a stage is loading or a child has a job
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	UptimeSeconds    float64                `protobuf:"fixed64,1,opt,name=uptime_seconds,json=uptimeSeconds,proto3" json:"uptime_seconds,omitempty"` // monotonic clock of the sample
+	Devices          []*DeviceUsage         `protobuf:"bytes,2,rep,name=devices,proto3" json:"devices,omitempty"`
+	RamUsedBytes     uint64                 `protobuf:"varint,3,opt,name=ram_used_bytes,json=ramUsedBytes,proto3" json:"ram_used_bytes,omitempty"`           // of the node's RAM account, including donated_bytes
+	DonatedBytes     uint64                 `protobuf:"varint,4,opt,name=donated_bytes,json=donatedBytes,proto3" json:"donated_bytes,omitempty"`             // RAM that holds blocks of other nodes
+	InUse            bool                   `protobuf:"varint,5,opt,name=in_use,json=inUse,proto3" json:"in_use,omitempty"`                                  // a run is open, a stage is loading or a child has a job
+	CommittableBytes uint64                 `protobuf:"varint,6,opt,name=committable_bytes,json=committableBytes,proto3" json:"committable_bytes,omitempty"` // the further memory that Windows can commit; 0 on other systems
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *NodeUsage) Reset() {
@@ -3751,6 +3752,13 @@ func (x *NodeUsage) GetInUse() bool {
 		return x.InUse
 	}
 	return false
+}
+
+func (x *NodeUsage) GetCommittableBytes() uint64 {
+	if x != nil {
+		return x.CommittableBytes
+	}
+	return 0
 }
 
 // DeviceUsage is one device's part of a NodeUsage.
@@ -4697,13 +4705,14 @@ const file_distorch_v1_data_proto_rawDesc = "" +
 	"\x05usage\x18\xe2\x04 \x01(\bR\x05usage\"t\n" +
 	"\x12StageStatsResponse\x12/\n" +
 	"\x06stages\x18\x01 \x03(\v2\x17.distorch.v1.StageStatsR\x06stages\x12-\n" +
-	"\x05usage\x18\xe2\x04 \x01(\v2\x16.distorch.v1.NodeUsageR\x05usage\"\xc8\x01\n" +
+	"\x05usage\x18\xe2\x04 \x01(\v2\x16.distorch.v1.NodeUsageR\x05usage\"\xf5\x01\n" +
 	"\tNodeUsage\x12%\n" +
 	"\x0euptime_seconds\x18\x01 \x01(\x01R\ruptimeSeconds\x122\n" +
 	"\adevices\x18\x02 \x03(\v2\x18.distorch.v1.DeviceUsageR\adevices\x12$\n" +
 	"\x0eram_used_bytes\x18\x03 \x01(\x04R\framUsedBytes\x12#\n" +
 	"\rdonated_bytes\x18\x04 \x01(\x04R\fdonatedBytes\x12\x15\n" +
-	"\x06in_use\x18\x05 \x01(\bR\x05inUse\"\x81\x02\n" +
+	"\x06in_use\x18\x05 \x01(\bR\x05inUse\x12+\n" +
+	"\x11committable_bytes\x18\x06 \x01(\x04R\x10committableBytes\"\x81\x02\n" +
 	"\vDeviceUsage\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
 	"\n" +
