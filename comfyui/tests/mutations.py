@@ -131,7 +131,7 @@ FAULTS = {
         "core/placement/outlook.py",
         "for gpu in warm if state.may_take(plan, gpu)}",
         "for gpu in warm}",
-        f"{FAILURES}.test_workflow_that_begins_to_fail_on_a_warm_gpu_gets_one_more_job",
+        f"{FAILURES}.test_workflow_that_begins_to_fail_on_a_warm_gpu_gets_few_more_jobs",
     ),
     "cached-fallback": Fault(
         "executor/substituter.py",

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 import comfy.model_management
 import torch
 
+from ...host import provenance
 from ..protocol import gpu_choice
 from ..protocol.messages import RANDOM_FUNCTIONS
 
@@ -76,7 +77,8 @@ class NoiseSupply:
         self._is_other_kind = comfyuis_kind not in ("", gpu_choice.find_kind(self._device.type))
         self._serves_cpu = self._is_other_kind and comfyuis_kind == "cpu"
         self._counterparts: dict[Any, _Counterpart] = {}  # By generator. Only the default one outlasts a node.
-        self._shifted: set[Any] = set()  # The generators that ComfyUI's CPU would give the next seed.
+        # ComfyUI's CPU would add these to the generators' seeds. It lacks those of packs, which may have any such rule.
+        self._cpu_offsets: dict[Any, int] = {}
         self._generator_class = torch.Generator
         self._default = _DefaultGenerator(self._device)
         # It has the state of each watched generator after its latest known draw.
@@ -102,7 +104,7 @@ class NoiseSupply:
         finally:
             vars(torch).update(originals)
             self._states = {}
-            self._shifted = set()
+            self._cpu_offsets = {}
             self._counterparts = {each: kept for each, kept in self._counterparts.items() if each is self._default}
 
     def _check_before(self, seed: Callable[[int], Any]) -> Callable[[int], Any]:
@@ -124,8 +126,9 @@ class NoiseSupply:
                 *ROUNDING_MODULES, *COMPILER_MODULES
             ):
                 self._states[generator] = generator.get_state()
-                if self._serves_cpu and sys._getframe(1).f_code.co_name == SAMPLER_FACTORY:
-                    self._shifted.add(generator)
+                caller = sys._getframe(1).f_code
+                if self._serves_cpu and provenance.find_file_origin(caller.co_filename) != provenance.PACK:
+                    self._cpu_offsets[generator] = int(caller.co_name == SAMPLER_FACTORY)
             return generator
 
         members = {
@@ -177,10 +180,12 @@ class NoiseSupply:
         if is_default and self._serves_cpu:  # ComfyUI has only one global generator, which also draws the first noise.
             drawn = ask(torch.get_rng_state())
             torch.set_rng_state(drawn.state)
+        elif self._serves_cpu and generator not in self._cpu_offsets:
+            raise UnknownDraw
         else:
             counterpart = self._counterparts.get(generator)
             if self._is_newly_seeded(generator, before):
-                drawn = ask((generator.initial_seed() + (generator in self._shifted)) % SEED_LIMIT)
+                drawn = ask((generator.initial_seed() + self._cpu_offsets.get(generator, 0)) % SEED_LIMIT)
             elif counterpart is not None and torch.equal(counterpart.own_state, before):
                 drawn = ask(counterpart.state)
             elif is_default and counterpart is None:  # It has no seed, so ComfyUI's numbers are arbitrary too.

@@ -14,7 +14,6 @@ from ...prompts.sharing import Sharing
 from .placement.routes import Engine, Route
 
 if TYPE_CHECKING:
-    from ...prompts.plan import Plan
     from .gpus import GPU, Household
     from .placement.division import Partner
     from .placement.origins import StoredOrigins
@@ -111,7 +110,6 @@ class TickAfter(Reply):
 
 @dataclass(frozen=True)
 class FollowCopies(Reply):
-    wanted: Sequence[tuple[Plan, str]]  # The workflows whose files a GPU's PC should copy before a child is ready.
     loading: Sequence[str]  # The GPUs whose job copies and loads by itself.
 
 

@@ -86,6 +86,6 @@ def _forget_outdated_failures(state: State, previous: Household) -> None:
         if gpu.lost_cause:  # Its identity is incomplete until it is opened again.
             continue
         if state.identities.get(gpu.name, gpu.identity) != gpu.identity:
-            state.backoffs.clear(Attempt.WORK, Attempt.ANY_JOB, gpu=gpu.name)
+            state.backoffs.clear(Attempt.WORK, Attempt.ANY_JOB, Attempt.DIRECT, gpu=gpu.name)
         state.identities[gpu.name] = gpu.identity
         state.forecast.times.set_device(gpu.name, gpu.identity.device)

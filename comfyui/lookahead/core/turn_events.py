@@ -13,7 +13,7 @@ from .placement import explanations, inputs, partners, route_events, situations,
 from .placement.routes import Cause, Engine, name_place
 from .queued import EVERY_GPU, INSTANT_SECONDS, Queued, Running
 from .records import Record
-from .retries import backoffs, stalls
+from .retries import backoffs, failures, stalls
 from .retries.backoffs import Attempt, Scope
 from .state import State
 from .timing import route_learning
@@ -225,7 +225,7 @@ def note_missed_call(state: State, running: Running, event: events.CallMissed) -
     elif job.is_guest:
         jobs.distrust_guest(state, job, event.reason)
     else:
-        jobs.fail_direct(state, job, f"of {event.reason}")
+        jobs.fail_direct(state, job, f"of {event.reason}", failures.ADOPTION)
 
 
 def _identify_inputs(job: Job) -> Scope:
@@ -302,6 +302,8 @@ def _learn_times(state: State, running: Running, event: events.PromptEnded) -> N
             state.notes.clear()
         state.backoffs.forget(backoffs.identify_prediction(plan))
         state.backoffs.forget(_identify_inputs(running.job))
+        if jobs.has_missed(state, plan, running.job.gpu):
+            state.backoffs.forget(backoffs.identify_direct(plan, running.job.gpu))
 
 
 def _judge_switch(state: State, running: Running, event: events.PromptEnded) -> None:

@@ -24,7 +24,7 @@ from ..view.activities import Copy
 from . import settings, stored_origins, stored_times
 from .hardware import memory, survey
 from .job_data import readiness_job, weight_copies
-from .job_data.early_copies import EarlyCopies
+from .job_data.copies import Copies
 from .planning.plans import Entry
 
 if TYPE_CHECKING:
@@ -38,13 +38,13 @@ class Poller:
         self.survey = survey.Survey()
         self._dispatcher = dispatcher
         self._guess: Entry | None = None
-        self._early_copies = EarlyCopies()
+        self._copies = Copies()
         self._wake = threading.Event()
         self._has_read_times = False
 
     @property
     def copies(self) -> tuple[Copy, ...]:
-        return self._early_copies.progress
+        return self._copies.progress
 
     def start(self) -> None:
         threading.Thread(target=self._plan_forever, name="distorch-lookahead", daemon=True).start()
@@ -89,7 +89,7 @@ class Poller:
         timeout = None
         for reply in dispatcher.post(self._make_tick(household)):
             if isinstance(reply, actions.FollowCopies):
-                self._early_copies.follow(dispatcher.clock(), reply.wanted, reply.loading)
+                self._copies.follow(dispatcher.clock(), reply.loading)
             elif isinstance(reply, actions.TickAfter):
                 timeout = reply.seconds
         if not dispatcher.query(lambda state: state.held):

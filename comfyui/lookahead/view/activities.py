@@ -123,7 +123,7 @@ def _describe_running(state: State, running: Running, label: str) -> dict[str, A
     job = running.job if running.is_placed else state.jobs.get(plan.key)
     if job is not None and not job.is_done:
         return {HERE: Activity(Kind.WAITING, label)}
-    if running.taken_job is not None and running.job is None:  # ComfyUI has taken over.
+    if running.gpu_loss or running.taken_job is not None and running.job is None:  # ComfyUI has taken over.
         return {HERE: Activity(Kind.CURRENT, label)}
     place = running.gpu or running.chosen_gpu or running.route.place
     seconds_left = outlook.forecast_first_turn(state) if _has_forecast(state, plan, place, running.pace) else None

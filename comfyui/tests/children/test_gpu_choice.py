@@ -7,6 +7,7 @@ import types
 import unittest
 from unittest import mock
 
+import comfy.utils
 import torch
 from installation.test_single_pc import give_flags
 
@@ -146,12 +147,18 @@ class NoiseBySeed(unittest.TestCase):
 
     def test_a_sampler_gets_the_seed_that_comfyuis_device_would_choose(self):
         module = {"__name__": "comfy.k_diffusion.sampling", "torch": torch}
-        exec(SAMPLING_CODE, module)
+        exec(compile(SAMPLING_CODE, comfy.utils.__file__, "exec"), module)
         for kind, generator in (("cpu", torch.Generator().manual_seed(8)), ("cuda", OtherGenerator().manual_seed(7))):
             with self.supply(kind).supplying():
                 sample = module["default_noise_sampler"](False, 7)
                 drawn = [sample(), sample()]
             self.assertTrue(all(each.equal(torch.randn(2, 16, generator=generator)) for each in drawn), kind)
+
+    def test_for_a_comfyui_on_the_cpu_a_generator_of_a_pack_is_refused(self):
+        module = {"__name__": "samplers", "torch": torch}
+        exec(compile(SAMPLING_CODE.replace("default_", "own_"), "/custom_nodes/samplers.py", "exec"), module)
+        with self.assertRaises(UnknownDraw), self.supply("cpu").supplying():
+            module["own_noise_sampler"](False, 7)()
 
     def test_for_a_comfyui_on_the_cpu_global_draws_continue_after_the_first_noise(self):
         torch.manual_seed(3)

@@ -21,7 +21,6 @@ from comfyui.lookahead.core.workers.job import Job, Purpose
 from comfyui.lookahead.driver.effects import Effects
 from comfyui.lookahead.driver.hardware import memory
 from comfyui.lookahead.driver.job_data import copies, requests
-from comfyui.lookahead.driver.job_data.early_copies import EarlyCopies
 from comfyui.lookahead.driver.job_data.preparation import JobData, Preparer
 from comfyui.lookahead.driver.planning import files
 from comfyui.lookahead.protocol import payload
@@ -96,14 +95,12 @@ class Prepared(Script):
         self.assertIsNone(self.effects.jobs[self.job.id].results.read("text"))
         self.assertNotEqual(self.requests[-1]["epoch"], epoch)
 
-    def test_early_copy_goes_to_the_gpus_pc(self):
-        plan = plan_of(unchanged())
+    def test_the_progress_of_copies_is_that_of_the_gpus_pc(self):
         self.enterContext(mock.patch.object(endpoint_state.cluster, "client"))
-        with mock.patch.object(copies, "CopyStarter") as starter, mock.patch.object(copies, "read_progress") as read:
-            early_copies = EarlyCopies()
-            early_copies.follow(0.0, [(plan, "attic/cuda:1")], [])
-        starter().start.assert_called_once_with(plan.child_prompt, "attic")
-        self.assertEqual(early_copies.progress, (read.return_value,))
+        followed = copies.Copies()
+        with mock.patch.object(copies, "read_progress") as read:
+            followed.follow(0.0, ["attic/cuda:1"])
+        self.assertEqual((read.call_args.args[1], followed.progress), ("attic", (read.return_value,)))
 
 
 class DirectObstacles(unittest.TestCase):

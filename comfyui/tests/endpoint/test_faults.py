@@ -98,18 +98,3 @@ class Copies(unittest.TestCase):
         self.assertIsNone(
             copies.read_progress(mock.Mock(**{"get.side_effect": ClusterError("x", "not_found")}), "attic")
         )
-
-    def test_a_request_is_repeated_only_after_a_while(self):
-        clock = mock.Mock(return_value=0.0)
-        starter = copies.CopyStarter(clock)
-        prompt = {"1": {"class_type": "DistorchLoadVAE", "inputs": {"vae_name": "v"}}}
-        with mock.patch.object(copies, "start_copies", side_effect=Unreachable("x", "unavailable")) as start:
-            for seconds, node in ((0, "attic"), (1, "attic"), (1, "cellar"), (copies.REPEAT_SECONDS, "attic")):
-                clock.return_value = seconds
-                if thread := starter.start(
-                    {**prompt, "2": {"class_type": "KSampler", "inputs": {"seed": seconds}}}, node
-                ):
-                    thread.join()
-        self.assertEqual(
-            [call.args for call in start.call_args_list], [(prompt, "attic"), (prompt, "cellar"), (prompt, "attic")]
-        )

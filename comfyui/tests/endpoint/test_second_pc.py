@@ -5,24 +5,21 @@
 
 import os
 import pathlib
-import shutil
 import sys
 import time
 import unittest
 from unittest import mock
 
-import folder_paths
 import test_cluster
 import torch
 from case import HANG_SECONDS
 
-from comfyui import nodes, remote, same
+from comfyui import nodes, remote
 from comfyui.cluster import DEMO, Cluster
 from comfyui.endpoint import agent_errors, faults
 from comfyui.endpoint import state as endpoint_state
-from comfyui.errors import ORIGINAL, ClusterError
-from comfyui.lookahead.driver.job_data import copies
-from endpoint.test_namesakes import TwoPCs, make_model, make_vae
+from comfyui.errors import ORIGINAL
+from endpoint.test_namesakes import TwoPCs
 
 # Starts the agent's worker, which runs the file `fault` before each of its commands.
 PYTHON = """#!{python}
@@ -128,31 +125,3 @@ class SecondPC(unittest.TestCase):
         self.assertIn("Segmentation fault", self.list_errors("torch worker lost")[0]["traceback"])
         self.pcs.fault.unlink()
         self.wait_until(lambda: "lost" not in str(self.client.get("/v1/nodes")))
-
-    def test_copies_begin_without_a_deployment(self):
-        local, folder = pathlib.Path(self.pcs.dir, "ComfyUI"), pathlib.Path(self.pcs.models, "a")
-        local.mkdir()
-        bodies = {"model.safetensors": make_model(1), "vae.safetensors": make_vae(1.0), "t5.safetensors": make_vae(2.0)}
-        for name, body in {**bodies, "unused.safetensors": make_vae(3.0)}.items():
-            (folder / name).write_bytes(body)
-            shutil.copy(folder / name, local)
-        pathlib.Path(self.pcs.models, "b", "vae.safetensors").write_bytes(make_vae(4.0))
-        paths = {"get_full_path": lambda _, name: str(local / name), "folder_names_and_paths": {}}
-        self.enterContext(mock.patch.multiple(folder_paths, create=True, **paths))
-        prompt = {
-            "1": {"class_type": "DistorchLoadVAE", "inputs": {"vae_name": "vae.safetensors", "compare_files": True}},
-            "2": {"class_type": "DistorchLoadCLIP", "inputs": {"clip_name": "t5.safetensors", "compare_files": True}},
-            "3": {
-                "class_type": "DistorchLoadDiffusionModel",
-                "inputs": {"model": "model.safetensors", "instead_of": "diffusion_models/model.safetensors"},
-            },
-            "4": {"class_type": "DistorchLoadVAE", "inputs": {"vae_name": "missing.safetensors"}},
-        }
-        for _ in range(2):
-            copies.start_copies(prompt, "b")
-        self.wait_until(lambda: not copies.read_progress(self.client, "b"))
-        listed = self.pcs.tell("models", "copies", "-o", "json")
-        for name in (*bodies, "unused.safetensors"):
-            self.assertEqual(same.identity(str(local / name)) in listed, name in bodies, name)
-        self.assertEqual(self.client.get("/v1/deployments")["deployments"], [])
-        self.assertRaisesRegex(ClusterError, "no node", copies.start_copies, prompt, "cellar")

@@ -42,13 +42,28 @@ class TryAgain(Script):
 
 
 class Workflows(Script):
-    def test_a_workflow_that_always_fails_gets_one_more_job_after_an_hour(self):
+    def read_backoff(self):
+        return round(self.state.backoffs.wait_seconds(backoffs.identify_direct(self.state.latest.plan, "attic")) / 60)
+
+    def test_a_workflow_that_always_fails_gets_one_job_after_each_longer_backoff(self):
         self.tick()
         self.make_ready()
-        self.fail_queues(KERNEL_ERROR, 4)
-        self.now += backoffs.HOUR
-        self.fail_queues(KERNEL_ERROR, 4)
-        self.assertEqual(len(self.list_sent()), 1 + 1)
+        for count, minutes in enumerate((1, 2, 4), start=1):
+            self.fail_queues(KERNEL_ERROR, 1)
+            self.assertEqual((len(self.list_sent()), self.read_backoff()), (count, minutes))
+
+    def test_the_backoff_after_a_miss_grows_although_each_job_finishes(self):
+        self.warm_up()
+        for minutes in (1, 2, 4):
+            self.start(self.prompts(1, 10 * minutes))
+            self.step(there=True)
+            self.end_job()
+            self.assertIsNotNone(self.begin_next())
+            self.post(events.CallMissed("a node without a key"))
+            self.post(events.JobAbandoned(is_wrong=False))
+            self.end()
+            self.assertEqual(self.read_backoff(), minutes)
+            self.now += 60 * minutes
 
 
 class Guests(Script):
@@ -85,4 +100,4 @@ class DirectChildren(SecondGPU):
             for child in self.state.pool.list_direct():
                 minutes.append(minute)
                 self.post(events.ChildExited(child.id, -11))
-        self.assertEqual(minutes, [0, 1, 2, 12, 32])
+        self.assertEqual(minutes, [0, 1, 2, 3, 5, 9, 17, 33])

@@ -238,11 +238,11 @@ class Refusals(SecondGPU):
         self.start([self.prompt(seed, sampler=sampler(seed=seed, steps=9)) for seed in (1, 2, 3)])
         self.assertEqual(len(self.list_sent()), 1)
 
-    def test_a_lack_of_memory_is_retried_after_ten_minutes_and_then_later(self):
+    def test_a_lack_of_memory_is_retried_after_a_minute_and_then_later(self):
         for is_retried in (True, False):
             self.run_alone()
             self.end_job(Failure("child_memory", "it ran out of memory", ""))
-            self.now += 600
+            self.now += 60
             self.begin(self.prompt(1))
             self.tick()
             self.assertEqual("out of memory" not in self.read_engine(), is_retried)

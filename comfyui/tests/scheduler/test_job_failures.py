@@ -16,16 +16,16 @@ from comfyui.lookahead.core.workers import pool
 class Starts(Script):
     GPU = SECOND_GPU
 
-    def fail_starts(self, stage, errors):
+    def fail_starts(self, stage, errors, seconds):
         self.tick()
         for error in errors:
             failure = Failure(stage, pool.START_SUMMARIES[stage], error, ("main.py:5 in start_comfyui",))
             self.report(events.ChildStartFailed(self.child, failure))
-            self.wait(100)
+            self.wait(seconds)
         return self.list_actions(actions.StartChild)
 
     def test_child_that_cannot_start_is_named_and_not_started_forever(self):
-        starts = self.fail_starts("gpu", [f"RuntimeError: CUDA error at {attempt}" for attempt in range(5)])
+        starts = self.fail_starts("gpu", [f"RuntimeError: CUDA error at {attempt}" for attempt in range(5)], 10)
         self.assertEqual([start.lowers_integrity for start in starts], [True, False])
         (failure,) = self.read_tab()["failures"]
         self.assertEqual((failure["gpus"], failure["is_stopped"]), (["attic"], True))
@@ -34,8 +34,8 @@ class Starts(Script):
         self.assertIn("cannot open its GPU", self.read_tab()["note"])
 
     def test_error_with_a_random_part_is_not_retried_forever(self):
-        starts = self.fail_starts("start", [f"OSError: child-{letter}" for letter in "abcdefghij"])
-        self.assertEqual([start.lowers_integrity for start in starts], [True] * 2)
+        starts = self.fail_starts("start", [f"OSError: child-{letter}" for letter in "abcdefghij"], 100)
+        self.assertEqual([start.lowers_integrity for start in starts], [True] * 5)
 
 
 class Jobs(Script):
@@ -48,9 +48,9 @@ class Jobs(Script):
         self.household = Household((make_gpu(**fields),))
         self.tick()
 
-    def test_workflow_that_always_fails_gets_one_job(self):
+    def test_workflow_that_always_fails_gets_few_jobs(self):
         self.fail_queues(KERNEL_ERROR, 6)
-        self.assertEqual(len(self.list_sent()), 1)
+        self.assertEqual(len(self.list_sent()), 4)
         reason = self.state.records.recent[-1].reason
         self.assertEqual(reason, f"attic takes no queued prompts, because {KERNEL_ERROR.text}")
 
@@ -75,11 +75,11 @@ class Jobs(Script):
         self.assertEqual(len(self.list_sent()), 3)
         self.assertEqual(self.read_readiness(), "failed: attic cannot use its GPU.")
 
-    def test_workflow_that_begins_to_fail_on_a_warm_gpu_gets_one_more_job(self):
+    def test_workflow_that_begins_to_fail_on_a_warm_gpu_gets_few_more_jobs(self):
         self.warm_up()
         self.assertEqual(self.read_tab()["warm_pcs"], ["attic"])
         self.fail_queues(KERNEL_ERROR, 6)
-        self.assertEqual(len(self.list_sent()), 1 + 1)
+        self.assertEqual(len(self.list_sent()), 1 + 4)
 
     def test_silent_child_is_not_described_as_a_copy(self):
         self.run_alone()

@@ -264,6 +264,7 @@ class Agent(Stalls):
         self.assertEqual((self.state.running.gpu_loss, self.read_tab()["failures"]), ("", []))
         self.pass_time(MAX_WAIT_SECONDS - 30)
         self.assertEqual((self.state.running.gpu_loss, self.read_readiness()), (STALL, f"failed: {STALL}."))
+        self.assertEqual(self.read_tab()["activities"][HERE]["kind"], "current")
 
 
 class NodeOutputs(Script):

@@ -11,7 +11,6 @@ from typing import NamedTuple
 
 from ....prompts.plan import Mode, Plan
 from ..queued import Queued
-from ..retries import backoffs
 from ..state import State
 from ..timing import route_times
 from ..timing.pace import Change
@@ -147,18 +146,3 @@ def _repeat_latest(state: State) -> None:
         if child := state.pool.choose_child(gpu):
             jobs.start(state, state.latest, gpu, child, Purpose.WARM_UP, "it prepares for the next queue")
             return
-
-
-def list_early_copies(state: State) -> list[tuple[Plan, str]]:
-    """Returns the workflows and GPUs whose warm-up would start now if a child were idle."""
-    latest = state.latest
-    if latest is None or latest.plan.mode is not Mode.OTHER_PCS:
-        return []
-    if state.pool.list_idle() or state.backoffs.is_suspended(backoffs.CHILD):
-        return []
-    plan = latest.plan
-    is_queued = any(item.plan.models == plan.models and state.is_eligible(item) for item in state.list_waiting())
-    needing_files = (gpu for gpu in state.list_idle_others() if gpu in state.pool.guest_gpus)
-    cold = (gpu for gpu in needing_files if not state.switch.is_warm(plan, gpu) and state.may_try(plan, gpu))
-    due = (gpu for gpu in cold if not _would_slow_loading(state, plan, gpu))
-    return [(plan, gpu) for gpu in due if is_queued or state.needs_idle_warm_up(gpu)]

@@ -60,7 +60,7 @@ POLICIES = {
     Attempt.PACK: Policy(1, 1),
     Attempt.ANY_JOB: QUICK_RETRY,
     Attempt.WORK: Policy(3, 6, HOUR, DAY),
-    Attempt.DIRECT: Policy(1, 1, HOUR, DAY),
+    Attempt.DIRECT: Policy(1, 1, MINUTE, DAY),
     Attempt.READINESS: Policy(1, 1, 2.0, 5 * MINUTE),
     Attempt.ROUTE: Policy(1, 1, MINUTE, HOUR),
     Attempt.TRIAL: Policy(1, 1, 30 * MINUTE, 30 * MINUTE),
@@ -71,12 +71,10 @@ POLICIES = {
 }
 # These causes may pass by themselves, so their stages override POLICIES.
 TRANSIENT_POLICIES = {
-    (Attempt.DIRECT, failures.PROCESS): Policy(3, 6, 10 * MINUTE, DAY),
-    (Attempt.DIRECT, failures.START): Policy(2, 2, HOUR, DAY),
-    (Attempt.DIRECT, failures.GPU): Policy(2, 2, 10 * MINUTE, DAY),  # Windows' second child has normal integrity.
-    (Attempt.DIRECT, failures.CHILD_MEMORY): Policy(1, 1, 10 * MINUTE, DAY),
-    (Attempt.DIRECT, failures.RAM): Policy(1, 1, 10 * MINUTE, HOUR),  # A guest's PC is below its RAM reserve.
-    (Attempt.DIRECT, failures.COPY): Policy(1, 1, 10 * MINUTE, DAY),
+    (Attempt.DIRECT, failures.PROCESS): Policy(3, 6, MINUTE, DAY),
+    (Attempt.DIRECT, failures.START): Policy(2, 2, MINUTE, DAY),
+    (Attempt.DIRECT, failures.GPU): Policy(2, 2, MINUTE, DAY),  # Windows' second child has normal integrity.
+    (Attempt.DIRECT, failures.RAM): Policy(1, 1, 10 * MINUTE, HOUR),  # A retry may slow down that PC's owner.
     (Attempt.ROUTE, failures.UNSHARED): Policy(3, 3, HOUR, DAY),  # A replica may still have been loading.
 }
 # These backoffs describe a workflow or its nodes instead of a GPU or a child, so a change of the settings keeps them.

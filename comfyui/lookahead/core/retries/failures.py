@@ -27,6 +27,7 @@ CHILD_MEMORY = "child_memory"  # a worker allocates memory
 TEST = "test"  # the smoke test runs
 PREPARE = "prepare"  # ComfyUI prepares a job
 NODE = "node"  # a node runs in a child
+ADOPTION = "adoption"  # ComfyUI compares a job's nodes with its own
 # These stages depend on one workflow, and their errors may quote its prompt.
 WORKFLOW_STAGES = (PREPARE, NODE)
 # These stages of the cluster say nothing about the work itself.

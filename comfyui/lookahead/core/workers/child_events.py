@@ -229,13 +229,13 @@ def _conclude(state: State, job: Job) -> None:
         return
     if job.phase is Phase.FINISHED and not state.explain_direct_backoff(job.plan, job.gpu):
         state.backoffs.forget(backoffs.identify_direct(None, job.gpu))
-        if job.purpose.is_for_prompt:
+        if job.purpose.is_for_prompt and not jobs.has_missed(state, job.plan, job.gpu):
             state.backoffs.forget(backoffs.identify_direct(job.plan, job.gpu))
     if (running := state.running) is not None and _should_repeat(running, job):
         running.has_repeated_job = True
         running.has_had_chosen_job = False
         jobs.withdraw(state, job, "it was interrupted, and starts again")
-    elif job.failure is not None and jobs.is_workers_fault(job):
+    elif job.failure is not None and jobs.is_workers_fault(job) and (has_crashed or job.purpose is not Purpose.CHECK):
         jobs.fail_direct(state, job, job.error, job.failure.stage)
     elif job.purpose.is_for_prompt:
         if job.has_sampled:

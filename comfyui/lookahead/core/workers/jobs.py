@@ -113,6 +113,12 @@ def count_direct_failure(state: State, plan: Plan | None, gpu: str, reason: str,
         state.notes.report(Reason.CHILD_RESTARTS(gpu=gpu, cause=reason), topic)
 
 
+def has_missed(state: State, plan: Plan, gpu: str) -> bool:
+    """Returns whether a worker's latest failure was a job that ComfyUI could not adopt. Such a job finishes too."""
+    cause = state.backoffs.find_cause(backoffs.identify_direct(plan, gpu))
+    return cause is not None and cause.stage == failures.ADOPTION
+
+
 def fail_direct(state: State, job: Job, reason: str, stage: str = "") -> None:
     """Ends a job whose worker has failed. A finished sampling is still used.
 
@@ -131,7 +137,7 @@ def distrust_guest(state: State, job: Job, reason: str) -> None:
     """Keeps a workflow from a guest whose nodes have other keys. That PC may be the cause."""
     for other in list(state.jobs.values()):
         if other.is_guest and other.gpu == job.gpu and other.plan.structure == job.plan.structure:
-            fail_direct(state, other, f"of {reason}")
+            fail_direct(state, other, f"of {reason}", failures.ADOPTION)
 
 
 def _has_failed_in_pack(job: Job) -> bool:

@@ -46,7 +46,6 @@ def plan(state: State, tick: events.Tick) -> None:
     _report_obstacle(state)
     ownership.update(state)
     _resize_pool(state, tick)
-    early_copies = choices.list_early_copies(state)
     preloads.start_due(state)
     choices.start_jobs(state)
     version_jobs.start_due(state)
@@ -54,7 +53,7 @@ def plan(state: State, tick: events.Tick) -> None:
     _free_unused_gpus(state)
     _tidy_after_queue(state)
     loading = [job.gpu for job in state.list_active_jobs() if job.is_loading or job.purpose.is_awaited]
-    state.outbox.add(FollowCopies(early_copies, loading))
+    state.outbox.add(FollowCopies(loading))
     state.outbox.add(TickAfter(_choose_interval(state)))
 
 
