@@ -288,10 +288,10 @@ class Script(unittest.TestCase):
         self.end_job()
 
     def fail_queues(self, failure, count):
-        """Runs queues of two prompts, and fails each job that starts during a queue's first prompt."""
+        """Runs queues of two prompts, and fails each job that starts before a queue's second prompt."""
         for _ in range(count):
-            self.wait(301)
             sent_before = len(self.list_sent())
+            self.wait(301)
             self.enqueue([self.prompt(self.now + 1)])
             self.begin(self.prompt(self.now))
             self.tick()

@@ -49,8 +49,8 @@ class Jobs(Script):
         self.tick()
 
     def test_workflow_that_always_fails_gets_few_jobs(self):
-        self.fail_queues(KERNEL_ERROR, 6)
-        self.assertEqual(len(self.list_sent()), 4)
+        self.fail_queues(KERNEL_ERROR, 7)
+        self.assertEqual(len(self.list_sent()), 5)
         reason = self.state.records.recent[-1].reason
         self.assertEqual(reason, f"attic takes no queued prompts, because {KERNEL_ERROR.text}")
 
@@ -78,8 +78,8 @@ class Jobs(Script):
     def test_workflow_that_begins_to_fail_on_a_warm_gpu_gets_few_more_jobs(self):
         self.warm_up()
         self.assertEqual(self.read_tab()["warm_pcs"], ["attic"])
-        self.fail_queues(KERNEL_ERROR, 6)
-        self.assertEqual(len(self.list_sent()), 1 + 4)
+        self.fail_queues(KERNEL_ERROR, 7)
+        self.assertEqual(len(self.list_sent()), 1 + 5)
 
     def test_silent_child_is_not_described_as_a_copy(self):
         self.run_alone()
