@@ -9,7 +9,8 @@ from rig.scene import Scene, measure_error
 from rig.workflows import LORA, MODEL, find_seed, make_prompt, make_sampler, node, write_model
 
 LATE_SECONDS = 3.0  # on the virtual clock: more than twice a step, and less than a child has to end a job
-KILL_SECONDS = 11.0  # after which a child that has not ended a cancelled job is killed
+KILL_SECONDS = 150  # after which a child that has not ended a cancelled job is killed
+READING_SECONDS = 30  # A longer time between two readings of a child would count as a sleep of the PC.
 REPORTED_GAP = """
 _confine = confine
 confine = lambda *args: sorted({*_confine(*args), "connection"})
@@ -234,5 +235,6 @@ class LostChildJobs(LostJobs, Scene):
         result = self.finish(prompt, prompt_id)
         self.assert_local(result)
         self.assertIn(f"computed with ComfyUI's own model: {self.rig.helper} did not answer in time", result.text)
-        self.rig.plan(KILL_SECONDS)
+        for _ in range(KILL_SECONDS // READING_SECONDS):
+            self.rig.plan(READING_SECONDS)
         self.comfyui.wait_until("the child has ended", lambda: not scratch.exists())
