@@ -38,7 +38,7 @@ LAYERS = (
 )
 RANKS = {name: rank for rank, layer in enumerate(LAYERS) for name in layer.split()}
 # remote.py has the hand-written model, but also Run and Request, which both forms use.
-EXCEPTIONS = {("forwards/forward_cache.py", "remote"), ("recording/deployment.py", "remote")}
+EXCEPTIONS = {("recording/deployment.py", "remote")}
 
 CORE = "lookahead/core"
 VIEW = "lookahead/view"
