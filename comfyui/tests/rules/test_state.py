@@ -22,6 +22,7 @@ EXCEPTIONS = {
         "deferred/prefetch.py:_thread",
         "forwards/call_cache.py:_HANDLER",
         "forwards/model_calls.py:_scheduling",
+        "forwards/outcome.py:_COLLECTED",
         "gain/timing.py:_RUNNING",
         "lookahead/driver/planning/remote_loras.py:_IS_LOADING",
         "lookahead/executor/adapter.py:_own_flight",
@@ -47,10 +48,6 @@ EXCEPTIONS = {
         "recording/recorder.py:OUTSIDE",
     ),
     "it is the time of ComfyUI's start": ("lookahead/driver/planning/sources.py:START_TIME",),
-    "a child sets it once, at its start": (
-        "lookahead/child/worker.py:endpoint_state.list_excluded_gpus",
-        "lookahead/child/worker.py:sharing.Sharing.is_enabled",
-    ),
 }
 # The calls that may make a constant. The result of any other call counts as state.
 CONSTANT_CALLS = re.compile(
