@@ -32,6 +32,8 @@ WEB = pathlib.Path(__file__).parents[2] / "web"
 MAPS = ("activities", "shares", "samplers", "states")
 # The inner fields of these are ComfyUI's or the coordinator's, or may change.
 OPAQUE = ("view", "machines", "models", "prompt", "flags")
+# These are documented breaks, and the changelog gives their upgrade steps.
+WITHDRAWN = {"field GET /distorch/sidebar lookahead.route.is_offered", "setting distorch.routeOfferDismissed"}
 
 
 def list_fields(value, path=()):
@@ -123,4 +125,5 @@ class ReleasedNames(Scene):
             with open(RECORDS / f"{release}.txt", "x", encoding="utf-8") as file:  # A record never changes.
                 file.writelines(f"{name}\n" for name in sorted(names - released))
         self.assertTrue(released or release, f"{RECORDS} has no record")
-        self.assertEqual(sorted(released - names), [], "restore these names, and add their successors beside them")
+        missing = released - names - WITHDRAWN
+        self.assertEqual(sorted(missing), [], "restore these names, and add their successors beside them")
