@@ -273,8 +273,11 @@ def end(state: State, running: Running, event: events.PromptEnded) -> None:
             if state.is_paused(plan):
                 jobs.drop_kind(state, plan.kind, "the jobs of its workflow could not be used")
     if event.fallback_reason and not event.has_wrong_job:  # The note about a wrong job names the cause.
-        reason = Reason.CONTINUED_IN_COMFYUI if running.taken_job else Reason.RESTARTED_IN_COMFYUI
-        state.notes.report(reason(error=event.fallback_reason))
+        error = event.fallback_reason
+        reason = (
+            Reason.CONTINUED_IN_COMFYUI(error=error) if running.taken_job else Reason.RESTARTED_IN_COMFYUI(error=error)
+        )
+        state.notes.report(reason)
     state.records.add(_make_record(state, running, event), event.waiting_ids)
     _judge_switch(state, running, event)
     state.outbox.tick_soon()

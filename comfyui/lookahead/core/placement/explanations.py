@@ -47,7 +47,8 @@ def explain_result(running: Running, end: PromptEnded) -> tuple[str, str]:
     job = running.taken_job
     route = running.route
     if end.fallback_reason:
-        return records.COMFYUI, (Reason.LEFT_JOB if job else Reason.RESTARTED)(error=end.fallback_reason)
+        error = end.fallback_reason
+        return records.COMFYUI, Reason.LEFT_JOB(error=error) if job else Reason.RESTARTED(error=error)
     if plan.loaders and not end.has_run_sampler:
         return records.COMFYUI, Reason.NO_SAMPLING()
     if job is not None and end.has_hits:
