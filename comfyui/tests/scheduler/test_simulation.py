@@ -131,6 +131,7 @@ class Faults(unittest.TestCase):
         run(world, "first", [MODEL] * 6)
         world.post(events.GuestVersionRead(scenes.OTHER_GPU, None))
         world.post(events.ReferenceMade(world.scheduler.state.latest, "digests"))  # No guest needs it.
+        world.post(events.Noted("a model file was replaced, and is loaded again"))
         world.children.crash(world.find_gpu(scenes.OTHER_GPU))
         world.settings = dataclasses.replace(world.settings, route=options.ALL_TOGETHER)
         run(world, "shared", [MODEL])
