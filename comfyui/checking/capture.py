@@ -20,7 +20,7 @@ from ..lookahead.driver.planning import files
 from ..lookahead.executor.running import RunningPrompt
 from ..lookahead.protocol import payload
 from ..prompts import graph
-from ..prompts.plan import INPUT_NODE, Mode
+from ..prompts.plan import INPUT_NODE, NO_JOB, Mode
 from ..sampling import known_code
 from . import model_changes, verdict
 from .automatic import Checker
@@ -98,9 +98,9 @@ class Observer:
     def _prepare(self, item: Queued, cache: Any, sampler: str) -> list[_Capture]:
         """Returns a capture for each MODEL that a sampler may use."""
         plan, (loader, *further) = item.plan, item.plan.loaders[sampler]
-        if loader not in plan.moves or not plan.moves[loader].name:  # Another node may compute the name.
+        if loader not in plan.movable or not plan.movable[loader].name:  # Another node may compute the name.
             return []
-        move = plan.moves[loader]
+        move = plan.movable[loader]
         setup = describe_setup(item, sampler)
         file, stamps = identify_file(move.name)
         is_for_gpus = self._checker.wants_reference(item, file, setup)
@@ -121,14 +121,14 @@ class Observer:
         if further:
             decline(file, "the sampler uses several model files")
             return []
-        self._checker.decline(file, plan.obstacle or "no step of this workflow's sampler could be kept yet")
+        self._checker.decline(file, str(plan.refusal or "no step of this workflow's sampler could be kept yet"))
         dropped = next((f"the loader's {setting}" for setting in move.dropped), "")
         captures: dict[int, _Capture] = {}
         for node, socket in list_model_links(item, sampler):
             entry = cache.get_local(node)
             if (
                 entry is not None
-                and _can_build(plan.child_prompt, node)
+                and _can_build((plan.find_job() or NO_JOB).child_prompt, node)
                 and len(models := _list_models([entry.outputs[socket]])) == 1
             ):
                 patcher, cause = entry.outputs[socket][0], self._find_change(models[0], stamps) or dropped

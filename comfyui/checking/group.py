@@ -148,8 +148,8 @@ def _list_uses(item: Queued, divides_videos: bool) -> dict[str, _Use]:
     plan = item.plan
     uses = {}
     for sampler, loaders in plan.loaders.items():
-        if replaced := sorted(loaders & plan.moves.keys()):
-            file, _ = identify_file(plan.moves[replaced[0]].name)
+        if replaced := sorted(loaders & plan.movable.keys()):
+            file, _ = identify_file(plan.movable[replaced[0]].name)
             subject = Subject(file, _digest_kind(item, sampler, divides_videos))
             uses[sampler] = _Use(subject, describe_setup(item, sampler))
     return uses

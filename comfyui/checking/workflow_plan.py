@@ -10,11 +10,12 @@ from collections.abc import Collection, Iterable
 
 from ..errors import ClusterError
 from ..prompts import graph, plan
+from ..prompts.dataflow import Catalog
 from ..prompts.graph import Link, Prompt, ancestors, links
-from ..prompts.job_planner import RESULT_TYPES, Catalog
 from ..prompts.moves import place_loader
 from ..prompts.plan import Mode, Plan
 from ..prompts.planner import make_plan
+from ..prompts.sockets import RESULT_TYPES
 
 
 @dataclasses.dataclass(frozen=True)
@@ -38,14 +39,14 @@ class Repetition:
         return sorted(
             {
                 self.prompt[node]["class_type"]
-                for node in self.nodes - self.plan.moves.keys()
+                for node in self.nodes - self.plan.movable.keys()
                 if not self.plan.classes[node].is_pure
             }
         )
 
     def find_obstacle(self) -> str:
         """Names a node that must never run twice, or returns ""."""
-        for node in sorted(self.nodes - self.plan.moves.keys()):
+        for node in sorted(self.nodes - self.plan.movable.keys()):
             kind, name = self.plan.classes[node], graph.describe_node(self.prompt, node)
             if kind.obstacle or kind.is_output and not kind.is_pure:
                 return f"{name} {kind.obstacle or 'saves or shows a result'}, so it cannot run twice"
@@ -64,10 +65,10 @@ class Repetition:
 
     def place(self, mode: Mode, excludes: Collection[str]) -> Prompt:
         """Returns the prompt with the same loaders that Run on or Also share single images would use."""
-        replaced = {node: plan.replace_loader(self.prompt, node, self.plan.moves) for node in self.nodes}
+        replaced = {node: plan.replace_loader(self.prompt, node, self.plan.movable) for node in self.nodes}
         placed = {
             node: place_loader(replaced[node], excludes, mode is Mode.SHARED)
-            for node in self.nodes & self.plan.moves.keys()
+            for node in self.nodes & self.plan.movable.keys()
         }
         return {**self.prompt, **replaced, **placed}
 
@@ -84,9 +85,8 @@ def choose_repetition(prompt: Prompt, outputs: Iterable[str], catalog: Catalog) 
             'this workflow has distorch\'s loaders, so ComfyUI cannot run it alone; use "Move loaders back" first'
         )
     found = make_plan(prompt, outputs, catalog, Mode.OTHER_PCS)
-    if not found.targets or found.agent_obstacle:
-        cause = found.agent_obstacle or found.obstacle or "no sampler uses a model that another GPU can load"
-        raise ClusterError(f"{cause}; check with another workflow")
+    if not found.find_split():
+        raise ClusterError(f"{found.split}; check with another workflow")
     for file, pcs in found.remote_files.items():
         raise ClusterError(
             f"{file} is only on {' and '.join(pcs)}, so ComfyUI cannot run this workflow alone; "
@@ -110,7 +110,7 @@ def choose_repetition(prompt: Prompt, outputs: Iterable[str], catalog: Catalog) 
 
 def _find_repeated(used: Prompt, found: Plan, last: str) -> frozenset[str]:
     """Follows the links that carry a sampler's result or a replaced model. used has each node after its ancestors."""
-    moved = set(found.moves)
+    moved = set(found.movable)
 
     def carries_model(link: Link) -> bool:
         node, socket = link

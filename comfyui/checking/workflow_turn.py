@@ -41,7 +41,6 @@ from .workflow_verdict import LOCAL, SHARED
 log = logging.getLogger("distorch")
 
 
-
 class _Rendered(NamedTuple):
     images: list[Any]
     times: measures.Times
@@ -95,7 +94,7 @@ class CheckTurn(Turn):
             *(source for node in found.nodes for source, _ in graph.links(found.prompt[node]).values()),
         }
         self._cached = {node: outputs for node in self._wanted if (outputs := self._find_local(node))}
-        self._result.models = [found.plan.moves[node].name for node in found.list_model_loaders()]
+        self._result.models = [found.plan.movable[node].name for node in found.list_model_loaders()]
         self._announce("Running the workflow in ComfyUI alone…")
 
     async def run_node(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
@@ -147,7 +146,7 @@ class CheckTurn(Turn):
 
         def find(other: str) -> Outputs | None:
             outputs = own.outputs.get(other) or self._cached.get(other) or self._find_local(other)
-            if outputs is None and not found.plan.classes[other].is_pure and other not in found.plan.moves:
+            if outputs is None and not found.plan.classes[other].is_pure and other not in found.plan.movable:
                 raise Unavailable(
                     f"{graph.describe_node(found.prompt, other)} would have to run again; "
                     "free ComfyUI's node cache, and check again"
@@ -201,11 +200,12 @@ class CheckTurn(Turn):
     def _render(self, own: Rendering, prompt: graph.Prompt, gpu: GPU | None) -> _Rendered:
         """Renders on that GPU's worker, or else as a split model with the loaders in prompt."""
         found = own.repetition
-        is_in_job = found.image[0] in found.plan.child_prompt  # A decoder that stays in ComfyUI is not.
+        job = self._dispatcher.query(lambda state: state.find_job(found.plan, gpu.name)) if gpu else None
+        is_in_job = job is None or job.runs(found.image[0])  # A decoder that stays in ComfyUI is not.
         data = self.request_direct_job(gpu if is_in_job else None, found.image)
         if self._is_cancelled:
             raise comfy.model_management.InterruptProcessingException
-        names = {node: found.plan.moves[node].name for node in found.list_model_loaders()}
+        names = {node: found.plan.movable[node].name for node in found.list_model_loaders()}
         if data is not None:
             models = {
                 name: references.identify_file(name)[0].revision + automatic.DIRECT_SUFFIX for name in names.values()
@@ -275,7 +275,7 @@ def _list_notes(rendering: Rendering) -> list[str]:
     ]
     return notes + [
         f"The loader's {setting} is not applied."
-        for node, move in found.plan.moves.items()
+        for node, move in found.plan.movable.items()
         if node in found.nodes
         for setting in move.dropped
     ]

@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import enum
 
+from ..prompts.refusals import Obstacle
+
 DIFFERS = "this image may differ from the earlier one"
 DIFFERS_FROM = DIFFERS + ", which {origin} made"
 
@@ -39,20 +41,12 @@ class Reason(enum.Enum):
     NO_CHILD = "{inventory}"
     DIRECT_JOBS_OFF = 'the setting "Run ComfyUI\'s own code on other GPUs" is off'
     SAMPLING_AHEAD_OFF = "nothing is sampled ahead"
-    REFUSED_BY_CHILD = "{obstacle_for_child}"
-    REFUSED_BY_GUEST = "{obstacle_for_guest}"
-    NO_CONSENT = '{node} runs for another PC only after "Allow all installed nodes" on that PC'
-    UNCONFINED_GUEST = (
-        "that PC runs {node} only on Linux with Landlock and the latest distorch, "
-        'or after "Allow all installed nodes" there'
-    )
+    REFUSED = "{refusal}"  # See prompts/refusals.py.
     OTHER_VERSION = "its ComfyUI differs from this PC's"
     UNPROVEN_VERSION = (
         "its ComfyUI ({version}) differs from this PC's, and has yet to repeat an image of this workflow. "
         "It tries that while idle, after this GPU has made one"
     )
-    REFUSED_BY_AGENT = "{obstacle_for_agent}"
-    REFUSED_BY_ALL = "{obstacle_for_all}"
     SHARED_WITH_COMFYUI = "ComfyUI has models on {place}, so distorch's agent may not use that GPU"
     FAILED_DIRECT_JOBS = "{failure}"
     FAILED_JOBS = "{place} has failed repeatedly with this workflow"
@@ -64,7 +58,6 @@ class Reason(enum.Enum):
     PINNED_TO_TURN = "its route is fixed, and no job could have made that image"
     PINNED_ELSEWHERE = "the prompt must run on another GPU than {place}"
     WAS_SLOWER = "the other GPUs made this workflow slower"
-    PARTIAL = "{obstacle}"
     MISPREDICTED = "earlier jobs of this workflow differed from their prompts"
     PREPARES_NEXT = "the other GPUs prepare the next image instead"
     ONLY_AGENT = (
@@ -91,7 +84,7 @@ class Reason(enum.Enum):
     REMOTE_FILE = "{name} is only on {pcs}"
     OUT_OF_MEMORY = "this GPU has run out of memory with this size"
     EXCEEDS_RAM = "the models exceed this PC's GPU and RAM"
-    NO_LOADER = "no sampler of this workflow uses a diffusion model whose loader distorch can replace"
+    NO_LOADER = Obstacle.NO_SAMPLER.value
     SINGLE_IMAGES_OFF = 'the setting "Also share single images" is off'
     NO_TAKER = "no other GPU can take it now"
     NO_OTHER_GPU = "no other GPU is ready"
@@ -130,7 +123,7 @@ class Reason(enum.Enum):
     SWITCH_OFF = "the switch Use my other GPUs is off"
     EARLY_START_OFF = 'the setting "Start queued prompts early" is off'
     THIS_GPU_ONLY = "you chose This GPU only"
-    ALL_SHARE_IMAGES = "the GPUs compute each image together"
+    ALL_SHARE_IMAGES = Obstacle.SHARED_BY_ALL.value
     WAS_IDLE = "ComfyUI was idle when it was queued"
     WAS_LOADING = "{gpu} was still copying and loading the models"
     WERE_BUSY = "the other GPUs had other prompts to sample"
@@ -152,7 +145,7 @@ class Reason(enum.Enum):
     LEFT_JOB = "it continued on ComfyUI's own model after an error: {error}"
     RESTARTED = "it restarted on ComfyUI's own model after an error: {error}"
     NO_SAMPLING = "no sampler ran, because ComfyUI had the result or the prompt ended early"
-    EXPLICIT_LOADER = "the workflow has one of distorch's loaders"
+    EXPLICIT_LOADER = Obstacle.EXPLICIT_LOADER.value
 
     # These say why a child or a job has failed. core/workers and core/retries choose them.
     CHILD_CANNOT_START = "the child process cannot start"

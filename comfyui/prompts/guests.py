@@ -10,12 +10,14 @@ differently. The job's remaining unlisted nodes need a guest that confines nativ
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Container, Mapping
+from collections.abc import Callable, Container, Mapping
 from typing import NamedTuple
 
 from . import graph
-from .graph import Node, Prompt
-from .plan import NodeClass
+from .graph import Node
+from .moves import Move
+from .plan import JobPlan, NodeClass, WorkerKind
+from .refusals import Obstacle, Refusal
 
 PICKLE_ENDINGS = (".bin", ".ckpt", ".pt", ".pth")  # This PC converts such a file, or the guest's PC has it.
 LOCAL_ENDINGS = (".onnx", ".pkl", ".pt2")  # No guest gets such a file.
@@ -23,57 +25,64 @@ MAX_CONVERTED_BYTES = 1536 << 20  # A converted file travels as one of a job's i
 
 
 class Division(NamedTuple):
-    inputs: frozenset[str]  # See Plan.guest_inputs.
-    obstacle: str
-    unlisted_node: str  # See Plan.unlisted_node.
-    consent_node: str  # See Plan.consent_node.
+    inputs: frozenset[str]  # See JobPlan.guest_inputs.
+    refused: dict[str, Refusal]  # The nodes that neither PC can run for this guest.
 
 
 def divide(
-    prompt: Prompt,
-    targets: Collection[str],
-    classes: Mapping[str, NodeClass],
+    job: JobPlan,
+    worker: WorkerKind,
     loaders: Container[str],
-    with_data: Container[str],
+    listed: Mapping[str, Move],
     measure_models: Callable[[Node], int],
     offered: Container[str],
 ) -> Division:
-    """prompt has each node after its ancestors. with_data are the nodes whose outputs can be sent.
-
-    offered has the names of the files that the guest finds on its own PC.
-    """
-    after_models: set[str] = set()
-    after_unlisted: set[str] = set()
-    for node, value in prompt.items():
-        sources = {source for source, _ in graph.links(value).values()}
-        if node in loaders or sources & after_models:
-            after_models.add(node)
-        elif not classes[node].is_for_guests or sources & after_unlisted:
-            after_unlisted.add(node)
-    candidates = {node for node in after_unlisted if node in with_data}
-    needed = graph.ancestors(prompt, targets, candidates.__contains__)
-    unlisted = [node for node in needed if node not in candidates and not classes[node].is_for_guests]
-    beyond_rule = [node for node in unlisted if not classes[node].is_for_confined_guests]
-    refused = [node for node in beyond_rule if not classes[node].is_for_consenting_guests]
-
-    def name_first(nodes: list[str]) -> str:
-        return graph.describe_node(prompt, nodes[0]) if nodes else ""
-
-    if refused:
-        return Division(frozenset(), f"{name_first(refused)} may not run for another PC", "", "")
+    """The guest must run loaders. offered has the names of the files that it finds on its own PC."""
+    prompt, classes = job.child_prompt, job.classes
+    after_models = graph.find_dependents(prompt, prompt, loaders.__contains__)
+    after_unlisted = graph.find_dependents(prompt, prompt, lambda node: not classes[node].is_for_guests)
+    candidates = after_unlisted.intersection(job.shareable) - after_models
+    needed = graph.ancestors(prompt, job.targets, candidates.__contains__)
+    refused = {}
     for node in (node for node in needed if node not in candidates):
-        for name, file in prompt[node]["inputs"].items():
-            if isinstance(file, str) and file not in offered and file.lower().endswith(PICKLE_ENDINGS + LOCAL_ENDINGS):
-                size = measure_models({**prompt[node], "inputs": {name: file}})
-                if obstacle := _explain_format(file, size, classes[node]):
-                    return Division(frozenset(), f"{name_first([node])} loads {file}, which {obstacle}", "", "")
-    return Division(frozenset(candidates.intersection(needed)), "", name_first(unlisted), name_first(beyond_rule))
+        name = graph.describe_node(prompt, node)
+        refusal = (
+            _check_loader(name, listed.get(node))
+            or _check_class(name, classes[node], WorkerKind.CONSENTING)
+            or _check_files(name, prompt[node], classes[node], measure_models, offered)
+            or _check_class(name, classes[node], worker)
+        )
+        if refusal:
+            refused[node] = refusal
+    return Division(frozenset(candidates.intersection(needed)), refused)
 
 
-def _explain_format(file: str, size: int, kind: NodeClass) -> str:
-    """Returns why this PC cannot convert a file, or "". size is 0 for a LoRA, and outside ComfyUI's model folders."""
-    if file.lower().endswith(LOCAL_ENDINGS) or not size and not kind.is_builtin:
-        return "is no safetensors or GGUF file"
-    if size > MAX_CONVERTED_BYTES:
-        return f"is a pickle file of over {MAX_CONVERTED_BYTES >> 20} MiB. Convert it to safetensors"
-    return ""
+def _check_loader(name: str, move: Move | None) -> Refusal | None:
+    """Refuses a loader that needs a file or a node pack of this PC."""
+    if move is None or not (move.needs_local_file or move.is_wrapped):
+        return None
+    return Refusal(Obstacle.NODE, name, move.obstacle) if move.obstacle else Refusal(Obstacle.WRAPPED_LOADER, name)
+
+
+def _check_class(name: str, kind: NodeClass, worker: WorkerKind) -> Refusal | None:
+    if kind.is_for_guests:
+        return None
+    if kind.is_for_confined_guests:
+        return Refusal(Obstacle.UNCONFINED_GUEST, name) if worker is WorkerKind.UNCONFINED else None
+    if kind.is_for_consenting_guests:
+        return None if worker is WorkerKind.CONSENTING else Refusal(Obstacle.NO_CONSENT, name)
+    return Refusal(Obstacle.NOT_FOR_GUESTS, name)
+
+
+def _check_files(
+    name: str, node: Node, kind: NodeClass, measure_models: Callable[[Node], int], offered: Container[str]
+) -> Refusal | None:
+    """Refuses a node with a file that this PC cannot convert for a guest."""
+    for input_name, file in node["inputs"].items():
+        if isinstance(file, str) and file not in offered and file.lower().endswith(PICKLE_ENDINGS + LOCAL_ENDINGS):
+            size = measure_models({**node, "inputs": {input_name: file}})  # A LoRA and an unlisted file have 0.
+            if file.lower().endswith(LOCAL_ENDINGS) or not size and not kind.is_builtin:
+                return Refusal(Obstacle.FILE_FORMAT, name, file=file)
+            if size > MAX_CONVERTED_BYTES:
+                return Refusal(Obstacle.LARGE_PICKLE, name, str(MAX_CONVERTED_BYTES >> 20), file)
+    return None

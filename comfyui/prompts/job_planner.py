@@ -1,497 +1,341 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Plans a prompt whose models an agent can load. It imports nothing of ComfyUI.
+"""Plans the job that runs a prompt's costly nodes on a worker, with the user's own loaders.
 
-The plan covers the samplers of those models, the later nodes that use such models, and all nodes that these need. A
-split model computes these nodes with distorch's loaders, and a worker runs them with the user's.
-
-Where a node cannot run in a child, ComfyUI sends the first data that follows from it. A plan is only a guess: if
-it is wrong, the inputs of the child's nodes differ from ComfyUI's, and their results are not used.
+A plan is only a guess. The worker observes which nodes use its GPU, and ComfyUI adopts only the results whose inputs
+equal its own. Where a worker cannot run a node, ComfyUI sends that node's data. It imports nothing of ComfyUI.
 """
 
 from __future__ import annotations
 
 import collections
 import dataclasses
-import functools
-import re
-from collections.abc import Collection, Container, Iterable
-from typing import Any, NamedTuple, Protocol
+from collections.abc import Collection, Container, Iterable, Mapping
 
-from . import forwards, graph, guests, moves, settings, sizes
-from .graph import Node, Prompt, ancestors, links
+from . import graph, guests, moves
+from .dataflow import Dataflow, Model
+from .graph import Prompt, ancestors, links
 from .moves import Move
-from .plan import (
-    INPUT_NODE,
-    LOADER_PREFIX,
-    Mode,
-    NodeClass,
-    Plan,
-    find_cluster_node,
-    is_chained,
-    make_stand_in,
-    replace_loader,
-)
+from .plan import INPUT_NODE, JobPlan, WorkerKind, make_stand_in, refuse_jobs
+from .refusals import NO_SAMPLER, Obstacle, Refusal
+from .sockets import RESULT_TYPES, WEIGHT_TYPES
 
-PARALLEL_STEPS = {"DistorchParallelSteps", "DistorchStepParallelSampler"}
-TENSOR_TYPES = {"LATENT", "IMAGE", "MASK", "CONDITIONING", "SIGMAS", "AUDIO", "AUDIO_ENCODER_OUTPUT"}
-DATA_TYPES = {*TENSOR_TYPES, "INT", "FLOAT", "STRING", "BOOLEAN", "COMBO", "VHS_VIDEOINFO"}
-LIGHT_TYPES = {"NOISE", "VIDEO"}  # objects that hold no model
-ADDED_MODEL_TYPES = {"CONTROL_NET", "MODEL_PATCH"}  # their weights join a recorded model's deployment
-WEIGHT_TYPES = {"MODEL", "CLIP", "VAE", "CLIP_VISION", "UPSCALE_MODEL", "LATENT_UPSCALE_MODEL", *ADDED_MODEL_TYPES}
-CONDITIONING_MODEL_TYPES = {"CONTROL_NET", "GLIGEN"}  # A CONDITIONING holds these models.
-ENCODING_TYPES = {"CONDITIONING", "CLIP_VISION_OUTPUT"}  # A model computes them, and they may count as holding it.
-RESULT_TYPES = {"LATENT", "IMAGE", "AUDIO", "VIDEO"}
-MERGING_CLASSES = re.compile("lora|merge", re.IGNORECASE)  # matches the nodes that change the weights of a MODEL
-COUNTERS = re.compile("seed|index")  # the names of inputs that change with each prompt and not its duration
-LOOP_TYPE = re.compile("FLOW_CONTROL|LIST_CONTROL|LOOP")  # links the beginning of a loop to its end
-MAX_OWN_MODEL_BYTES = 1 << 30  # A node that is not replaced and loads larger files stays in ComfyUI.
-FAILS_IN_CHILD = "fails in the child process"
+CODE_TYPES = {"SAMPLER", "NOISE"}
+MAX_PREPARING_BYTES = 1 << 30  # The child that prepares a guest's data loads no larger model.
 
 
-class Catalog(Protocol):
-    def classify(self, name: str) -> NodeClass: ...
+class Planner:
+    def __init__(self, flow: Dataflow, listed: Mapping[str, Move], failing: Container[str], offered: Container[str]):
+        """listed has the loaders of moves.py's table, and failing the classes that have failed in a child.
 
-    def measure_models(self, node: Node) -> int:
-        """Returns the bytes of the model files that a node names, other than LoRAs."""
-
-    def describe_host(self) -> moves.Host: ...
-
-
-def _classify(catalog: Catalog, node: Node) -> NodeClass:
-    kind = catalog.classify(node["class_type"])
-    return kind if kind.is_pure_for is None or kind.is_pure_for(node) else dataclasses.replace(kind, is_pure=False)
-
-
-class _Model(NamedTuple):
-    """A model that a value holds."""
-
-    loader: str
-    type: str
-
-
-class JobPlanner:
-    offered: frozenset[str] = frozenset()  # See guests.divide.
-
-    def __init__(
-        self,
-        prompt: Prompt,
-        outputs: list[str],
-        catalog: Catalog,
-        mode: Mode,
-        found: dict[str, Move],
-        failing: Container[str],
-        remote: dict[str, dict[str, tuple[str, ...]]],
-        keeps_loaders: bool = False,
-    ) -> None:
-        """remote has the result of moves.find_remote_files for each loader that lacks a file, including LoRAs.
-
-        With keeps_loaders, the child runs the user's own loaders, so they need no replacement. A loader that another
-        pack has wrapped still stays, because no key covers what that pack does to the weights.
+        offered has the names of the files that a guest finds on its own PC.
         """
-        self.keeps_loaders = keeps_loaders
-        self.remote = remote
-        self.failing = failing
-        self.prompt, self.catalog, self.mode = graph.drop_disabled_branches(prompt), catalog, mode
-        self.moves = {node: move for node, move in found.items() if move.node}
-        if keeps_loaders:
-            unwrapped = ((node, move) for node, move in found.items() if not move.is_wrapped)
-            self.moves = {node: dataclasses.replace(move, node=None, name_output=None) for node, move in unwrapped}
-        self.staying = {node: move.obstacle for node, move in found.items() if node not in self.moves}
-        self.classes = {node: _classify(catalog, value) for node, value in prompt.items()}
-        self.order = ancestors(self.prompt, outputs)
-        self.needed = set(ancestors(self.prompt, outputs, self.is_lazy))
-        self.sockets: dict[str, set[int]] = collections.defaultdict(set)  # the used ones, by node
-        self.digests: dict[str, str] = {}
-        self.taken: dict[str, frozenset[_Model]] = {}  # by node: the models in its inputs
-        self.sizes: dict[str, int] = {}  # of the local model files that a node names
-        self.samplers: dict[str, None] = {}  # an ordered set
-        self.sampled: set[str] = set()
-        self.looped: dict[str, str] = {}  # the nodes in or after one of ComfyUI's loops, with its first node
-        self.local_encoders: set[str] = set()  # the loaders of text encoders that are not replaced
-        self.inputs: dict[str, str] = {}  # nodes whose data ComfyUI must send, with the reason
-        self.blocked: dict[str, str] = {}  # nodes whose outputs a child cannot have, with the reason
-        for node, value in prompt.items():
-            for source, socket in links(value).values():
-                self.sockets[source].add(socket)
-            self.trace(node)
-        for_sampling = (self.prompt[node] for node in ancestors(self.prompt, self.samplers))
-        self.sampling_links = {link for value in for_sampling for link in links(value).values()}
-        for node in self.order:
-            if node in self.looped:
-                self.blocked[node] = f"{graph.describe_node(self.prompt, self.looped[node])} begins a loop"
-            else:
-                self.place(node)
+        self._flow = flow
+        self._listed = listed
+        self._failing = failing
+        self._offered = offered
+        self._samplers_loaders = {loader for node in flow.samplers for loader in flow.find_samplers_loaders(node)}
+        self._loaders = {node for node in flow.order if node in self._samplers_loaders or flow.is_loader(node)}
+        self._sampling_links = {link for node in ancestors(flow.prompt, flow.samplers) for link in flow.sources[node]}
+        optional = flow.samplers.keys() - flow.needed  # They run only if a lazy node asks for them.
+        self._after_optional = graph.find_dependents(flow.prompt, flow.order, optional.__contains__)
+        self._inputs: dict[str, Refusal] = {}  # The nodes whose data ComfyUI must send.
 
-    @functools.cached_property
-    def after_impure(self) -> set[str]:
-        """The impure nodes and their descendants."""
-        return graph.find_dependents(self.prompt, self.order, lambda node: not self.classes[node].is_pure)
+    def plan(self) -> dict[WorkerKind, JobPlan | Refusal]:
+        """Returns the job of each kind of worker. Guests that accept the same nodes share one object."""
+        if loop := self._flow.find_pack_loop():
+            return refuse_jobs(self._flow.refuse(Obstacle.LOOP, loop))
+        blocked = self._block({})
+        local = self._build(blocked)
+        if isinstance(local, Refusal):
+            return refuse_jobs(local)
+        jobs: dict[WorkerKind, JobPlan | Refusal] = {WorkerKind.LOCAL: local}
+        by_refusals: dict[tuple[tuple[str, Refusal], ...], JobPlan | Refusal] = {}
+        for worker in (WorkerKind.CONSENTING, WorkerKind.CONFINED, WorkerKind.UNCONFINED):
+            division = self._divide(local, worker)
+            key = tuple(division.refused.items())
+            if key not in by_refusals:
+                job = self._restrict(local, blocked, worker, division) if key else self._adapt(local, division.inputs)
+                by_refusals[key] = job
+            jobs[worker] = by_refusals[key]
+        return jobs
 
-    @functools.cached_property
-    def after_optional_sampler(self) -> set[str]:
-        """The samplers that run only if a lazy node asks for them, and their descendants."""
-        return graph.find_dependents(self.prompt, self.order, (self.samplers.keys() - self.needed).__contains__)
+    # The following methods decide which nodes stay in ComfyUI.
 
-    def is_lazy(self, node: str) -> bool:
-        return self.classes[node].is_lazy and not graph.find_branch(self.prompt, node)
+    def _block(self, refused: Mapping[str, Refusal]) -> dict[str, Refusal]:
+        """Returns the nodes whose outputs a worker cannot have: refused, and those with an obstacle before them.
 
-    def is_on_cluster(self, loader: str) -> bool:
-        return loader in self.moves or self.prompt[loader]["class_type"].startswith(LOADER_PREFIX)
+        A pack's costly node stays in ComfyUI too if a node outside the job gets one of its models.
+        """
+        blocked = dict(refused)
+        while True:
+            for node in self._flow.order:
+                if node not in blocked and node not in self._inputs:
+                    self._place(node, blocked)
+            if not (sharing := self._list_sharing(self._list_job_nodes(blocked))):
+                return blocked
+            blocked.update(sharing)
 
-    def is_loader(self, node: str) -> bool:
-        outputs = set(self.classes[node].outputs)
-        only_loads = not self.taken[node] and bool(outputs) and outputs <= WEIGHT_TYPES
-        return only_loads or self.is_on_cluster(node) or node in self.staying or self.sizes[node] > 0
+    def _place(self, node: str, blocked: dict[str, Refusal]) -> None:
+        flow = self._flow
+        if node in flow.looped:
+            blocked[node] = flow.refuse(Obstacle.LOOP, flow.looped[node])
+        elif refusal := self._find_own_refusal(node):
+            (self._inputs if self._is_sent_by_comfyui(node) else blocked)[node] = refusal
+        elif refusal := flow.find_blocked_input(node, flow.sources[node], blocked):
+            blocked[node] = refusal
 
-    def type_of(self, node: str, socket: int) -> str:
-        """Nodes with a variable number of outputs declare fewer than they have."""
-        outputs = self.classes[node].outputs
-        return outputs[socket] if socket < len(outputs) else "*"
+    def _find_own_refusal(self, node: str) -> Refusal | None:
+        flow = self._flow
+        kind = flow.classes[node]
+        if any((node, socket) in self._sampling_links for socket in kind.local_sockets):
+            return flow.refuse(Obstacle.LOCAL_OUTPUT, node)
+        if kind.obstacle:
+            return flow.refuse(Obstacle.NODE, node, kind.obstacle)
+        return flow.refuse(Obstacle.FAILS_IN_CHILD, node) if flow.prompt[node]["class_type"] in self._failing else None
 
-    def find_models(self, node: str, socket: int) -> frozenset[_Model]:
-        """Returns the models that an output may hold. An unknown type, such as a pipe, may hold all of its node's."""
-        kind, taken = self.type_of(node, socket), self.taken[node]
-        if kind == "CONDITIONING" and any(model.type in CONDITIONING_MODEL_TYPES for model in taken):
-            return frozenset(model for model in taken if model.type in (*CONDITIONING_MODEL_TYPES, "VAE"))
-        if kind in DATA_TYPES or kind in LIGHT_TYPES:
-            return frozenset()
-        if kind in ("CLIP", "VAE"):
-            taken = frozenset(model for model in taken if model.type == kind)
-        elif kind == "MODEL":
-            taken = frozenset(model for model in taken if model.type != "CLIP")
-        is_new = self.is_loader(node) and all(model.type != kind for model in taken)
-        return taken | {_Model(node, kind)} if is_new else taken
+    def _is_sent_by_comfyui(self, node: str) -> bool:
+        """Returns whether the job waits for a node that no worker can run, such as the loader of an upload."""
+        flow = self._flow
+        is_before_samplers = node in flow.needed and node not in flow.sampled
+        is_for_sampling = any((node, socket) in self._sampling_links for socket in flow.sockets[node])
+        needs_model = bool(flow.taken[node]) or flow.is_loader(node) or flow.sizes[node] > 0
+        return is_before_samplers and is_for_sampling and not needs_model and flow.has_only_data(node)
 
-    def find_diffusion_loaders(self, node: str) -> frozenset[str]:
-        return frozenset(model.loader for model in self.taken[node] if model.type == "MODEL")
+    def _list_targets(self, blocked: Container[str]) -> list[str]:
+        flow = self._flow
 
-    def identify_loader(self, node: str) -> str:
-        return self.digests[node]
+        def is_target(node: str) -> bool:
+            if node not in flow.needed or node in blocked or node in self._inputs:
+                return False
+            if flow.classes[node].is_output:
+                return node in flow.samplers
+            return flow.is_lazy(node) and node in self._after_optional or flow.is_likely_costly(node)
 
-    def is_sampler(self, node: str) -> bool:
-        outputs = set(self.classes[node].outputs)
-        has_types = self.find_diffusion_loaders(node) and outputs & {"LATENT", "IMAGE"}
-        return bool(has_types) and not is_bundle(self.prompt[node], outputs)
+        return list(filter(is_target, flow.order))
 
-    def trace(self, node: str) -> None:
-        """Records a node's digest, its models and its relation to the samplers."""
-        value, sources = self.prompt[node], links(self.prompt[node])
-        linked = {name: [self.digests[source], socket] for name, (source, socket) in sources.items()}
-        self.digests[node] = graph.digest([value["class_type"], {**value["inputs"], **linked}])
-        self.taken[node] = frozenset().union(*(self.find_models(*link) for link in sources.values()))
-        self.sizes[node] = 0 if self.is_on_cluster(node) else self.catalog.measure_models(value)
-        if self.is_sampler(node):
-            self.samplers[node] = None
-        if node in self.samplers or any(source in self.sampled for source, _ in sources.values()):
-            self.sampled.add(node)
-        starts = [self.looped[source] for source, _ in sources.values() if source in self.looped]
-        if starts or self.classes[node].begins_loop:
-            self.looped[node] = starts[0] if starts else node
+    def _list_job_nodes(self, blocked: Collection[str]) -> set[str]:
+        needed = ancestors(self._flow.prompt, self._list_targets(blocked), self._inputs.__contains__)
+        return set(needed).difference(blocked, self._inputs)
 
-    def has_only_data(self, node: str) -> bool:
-        types = {self.type_of(node, socket) for socket in self.sockets[node]}
-        holds_models = any(self.find_models(node, socket) for socket in self.sockets[node])
-        return not holds_models and all(kind in DATA_TYPES or kind == "*" or "MATCHTYPE" in kind for kind in types)
+    def _list_used_models(self, node: str) -> frozenset[Model]:
+        """Returns the models that a node computes with or saves. A value of an unknown type may only be data."""
+        flow = self._flow
+        if flow.is_likely_costly(node):
+            return flow.taken[node]
+        sources = flow.sources[node] if flow.classes[node].is_output else ()
+        return frozenset().union(*(flow.find_models(*link) for link in sources if flow.type_of(*link) in WEIGHT_TYPES))
 
-    def place(self, node: str) -> None:
-        """Records whether a node is replaced in the child, and by what."""
-        outputs, name = set(self.classes[node].outputs), graph.describe_node(self.prompt, node)
-        is_local_loader = self.is_loader(node) and not self.is_on_cluster(node) and not self.taken[node]
-        if is_local_loader and outputs == {"CLIP"}:
-            self.local_encoders.add(node)
-            return
-        can_be_sent = node not in self.sampled and self.has_only_data(node)
-        if can_be_sent and not self.taken[node] and self.prompt[node]["class_type"] in self.failing:
-            kind = self.classes[node]
-            self.classes[node] = dataclasses.replace(kind, obstacle=kind.obstacle or FAILS_IN_CHILD)
-        reason = self.find_own_obstacle(node, is_local_loader)
-        reason = f"{name} {reason}" if reason else self.find_blocked_input(node)
-        local = sorted(model.loader for model in self.taken[node] if not self.is_on_cluster(model.loader))
-        if not reason and can_be_sent and local:
-            # ComfyUI has the model on its GPU already, so it computes the node if it may.
-            encoders = [loader for loader in local if loader in self.local_encoders]
-            if encoders or node not in self.after_impure:
-                reason = f"{graph.describe_node(self.prompt, (encoders or local)[0])} loads a model in ComfyUI"
-        if reason:
-            (self.inputs if can_be_sent else self.blocked)[node] = reason
+    def _list_sharing(self, in_job: Container[str]) -> dict[str, Refusal]:
+        """Returns the packs' costly nodes that share a model with a node outside the job, also through each other.
 
-    def find_own_obstacle(self, node: str, is_local_loader: bool) -> str:
-        if self.sizes[node] > MAX_OWN_MODEL_BYTES or is_local_loader and "MODEL" in self.classes[node].outputs:
-            return self.staying.get(node) or "loads a model in ComfyUI"
-        if (
-            self.moves
-            and node in self.samplers
-            and any(self.find_models(node, socket) for socket in self.sockets[node])
-        ):
-            return "passes its model on, so it would sample twice if the other PC were lost"
-        if any((node, socket) in self.sampling_links for socket in self.classes[node].local_sockets):
-            return "has an output that only ComfyUI can read"
-        if self.classes[node].needs_own_weights:
-            return "generates text, which only the GPUs of this PC do"
-        return "" if node in self.moves else self.classes[node].obstacle
+        Such a node may change that model, and ComfyUI's copy would lack the change.
+        """
+        flow = self._flow
+        takers: dict[Model, list[str]] = collections.defaultdict(list)
+        for node in flow.order:
+            if node in in_job and not flow.classes[node].is_builtin and flow.is_likely_costly(node):
+                for model in flow.taken[node]:
+                    takers[model].append(node)
+        sharing: dict[str, Refusal] = {}
+        outside = [node for node in flow.order if node not in in_job] if takers else []
+        while outside:
+            user = outside.pop()
+            for node in (node for model in self._list_used_models(user) for node in takers.pop(model, ())):
+                if node not in sharing:
+                    sharing[node] = flow.refuse(Obstacle.SHARED_MODEL, node, graph.describe_node(flow.prompt, user))
+                    outside.append(node)
+        return sharing
 
-    def find_blocked_input(self, node: str) -> str:
-        """A lazy node may choose another input of the same type."""
-        sources = list(links(self.resolve_constants(node) if node in self.moves else self.prompt[node]).values())
-        others = {self.type_of(*link) for link in sources if link[0] not in self.blocked and self.is_lazy(node)}
-        return next(
-            (
-                self.blocked[link[0]]
-                for link in sources
-                if link[0] in self.blocked and self.type_of(*link) not in others
-            ),
-            "",
+    # The following methods build a job.
+
+    def _build(self, blocked: Mapping[str, Refusal], preparing: Container[str] = ()) -> JobPlan | Refusal:
+        """preparing are the loaders that a child on this PC runs for a guest."""
+        flow = self._flow
+        targets = self._list_targets(blocked)
+        child_prompt: Prompt = {}
+        for node in ancestors(flow.prompt, targets, lambda node: node in blocked or node in self._inputs):
+            refusal = self._inputs.get(node) or blocked.get(node)  # Only a lazy node can have a blocked input.
+            stand_in = make_stand_in(INPUT_NODE, reason=str(refusal)) if refusal else None
+            child_prompt[node] = stand_in or graph.with_inputs(flow.prompt[node], {})
+        in_job = child_prompt.keys() - blocked.keys() - self._inputs.keys()
+        staying = [node for node in flow.order if node in blocked and node in flow.needed]
+        if not (samplers := frozenset(in_job.intersection(flow.samplers))):
+            return next((blocked[node] for node in staying if node in flow.samplers), NO_SAMPLER)
+        loaders = {node: value for node, value in child_prompt.items() if node in self._loaders}
+        skippable_patches = self._list_skippable_patches(in_job)
+        adoptable = frozenset(node for node in in_job if self._is_adoptable(node, skippable_patches))
+        needed = ancestors(child_prompt, targets, flow.is_lazy)
+        return JobPlan(
+            child_prompt=child_prompt,
+            classes=flow.classes,
+            targets=tuple(targets),
+            samplers=samplers,
+            users_loaders=loaders,
+            shareable=self._find_shareable(child_prompt, {node for node in loaders if node not in preparing}),
+            inputs={node: self._inputs[node] for node in needed if node in self._inputs},
+            adoptable=adoptable,
+            skippable_loaders=self._list_skippable_loaders(in_job),
+            has_unknown_work=self._has_unknown_work(in_job, adoptable),
+            left_out=next((blocked[node] for node in staying if flow.is_likely_costly(node)), None),
         )
 
-    def is_target(self, node: str) -> bool:
-        if node not in self.sampled or node not in self.needed or node in self.blocked:
-            return False
-        uses_cluster = any(self.is_on_cluster(model.loader) for model in self.taken[node])
-        if uses_cluster and RESULT_TYPES.intersection(self.classes[node].outputs):
-            return True
-        return self.is_lazy(node) and node in self.after_optional_sampler
+    def _find_shareable(self, child_prompt: Prompt, loaders: Container[str]) -> dict[str, frozenset[int]]:
+        """Returns the nodes whose outputs ComfyUI may send, each with the sockets that the job uses.
 
-    def make_child_node(self, node: str) -> Node:
-        if node in self.inputs or node in self.blocked:
-            return make_stand_in(INPUT_NODE, reason=self.inputs.get(node) or self.blocked[node])
-        if self.keeps_loaders and node in self.moves:
-            return self.resolve_constants(node)
-        return replace_loader(self.prompt, node, self.moves)
-
-    def find_shareable(self, child_prompt: Prompt) -> dict[str, frozenset[int]]:
-        """Returns the nodes whose outputs ComfyUI may send.
-
-        Another PC encodes a text itself, so that its image does not depend on the prompts that ComfyUI ran before.
+        A worker encodes a text itself, so that its image does not depend on the prompts that ComfyUI ran before.
         """
-        computed_there: set[str] = set()
-        for node, value in child_prompt.items():
-            sources = (source for source, _ in links(value).values())
-            if self.mode is Mode.OTHER_PCS and (node in self.moves or not computed_there.isdisjoint(sources)):
-                computed_there.add(node)
-        allowed = (node for node in child_prompt if node not in computed_there or node in self.sampled)
+        computed_there = graph.find_dependents(child_prompt, child_prompt, loaders.__contains__)
+        allowed = (node for node in child_prompt if node not in computed_there or node in self._flow.sampled)
         used: dict[str, set[int]] = collections.defaultdict(set)
         for value in child_prompt.values():
             for source, socket in links(value).values():
                 used[source].add(socket)
-        return {node: frozenset(used[node]) for node in allowed if self.has_only_data(node)}
+        return {node: frozenset(used[node]) for node in allowed if self._flow.has_only_data(node)}
 
-    def changes_weights(self, node: str) -> bool:
-        """Returns whether a node changes the weights of a diffusion model on the cluster, or loads more for it."""
-        outputs = set(self.classes[node].outputs)
-        if "MODEL" in outputs:
-            return bool(self.find_diffusion_loaders(node) and MERGING_CLASSES.search(self.prompt[node]["class_type"]))
-        return self.is_on_cluster(node) and bool(outputs & ADDED_MODEL_TYPES)
-
-    def describe_sizes(self) -> list[Any]:
-        """Returns the class of each node and the inputs that affect its duration: whole numbers other than counters."""
-        linked = (item for node in self.order for item in links(self.prompt[node]).items())
-        counters = {source for name, (source, _) in linked if COUNTERS.search(name)}
-
-        def describe(node: str) -> list[Any]:
-            inputs = self.prompt[node]["inputs"]
-            sizes = {
-                name: value for name, value in inputs.items() if isinstance(value, int) and not COUNTERS.search(name)
-            }
-            return [self.prompt[node]["class_type"], inputs.get("sampler_name"), node in counters or sizes]
-
-        return list(map(describe, self.order))
-
-    def find_fallback_obstacle(self) -> str:
-        """Names a node that would keep the cluster's model after the loss of a PC, or returns ""."""
-        for node in self.order:
-            name, outputs = graph.describe_node(self.prompt, node), self.classes[node].outputs
-            if self.classes[node].begins_loop or any(map(LOOP_TYPE.search, outputs)):
-                return f"{name} begins a loop"
-            if is_chained(self.prompt[node]):
-                return f"{name} takes its model from a latent"
-        return ""
-
-    def takes_tensor(self, node: str) -> bool:
-        return any(self.type_of(*link) in TENSOR_TYPES for link in links(self.prompt[node]).values())
-
-    def list_used_types(self, node: str) -> set[str]:
-        return {self.type_of(node, socket) for socket in self.sockets[node]}
-
-    def is_transforming(self, node: str) -> bool:
-        has_result = not self.list_used_types(node).isdisjoint(("MASK", *RESULT_TYPES))
-        return has_result and self.takes_tensor(node) and not self.classes[node].is_output
-
-    def is_likely_costly(self, node: str) -> bool:
-        kind = self.classes[node]
-        if node in self.samplers:
+    def _is_adoptable(self, node: str, skippable_patches: Container[str]) -> bool:
+        flow = self._flow
+        kind = flow.classes[node]
+        if node in flow.samplers:
             return True
-        only_passes = kind.is_lazy or is_bundle(self.prompt[node], set(kind.outputs))
-        return bool(self.taken[node]) and not only_passes and not kind.is_output and self.may_compute(node)
+        if kind.is_output:
+            return False
+        if not WEIGHT_TYPES.isdisjoint(flow.list_used_types(node)):
+            return self._is_encoding_patch(node) or self._is_computing_patch(node) and node in skippable_patches
+        if flow.is_loader(node) and not flow.makes_data(node) and "load" in flow.prompt[node]["class_type"].lower():
+            return False  # ComfyUI caches an adoptable node once for each GPU, and would hold its model twice.
+        may_load = not kind.is_builtin and (flow.takes_tensor(node) or flow.has_own_model(node))
+        return may_load or bool(flow.taken[node])
 
-    def is_adoptable(self, node: str) -> bool:
-        kind = self.classes[node]
-        if node in self.samplers:
-            return True
-        uses_replaced = any(model.loader in self.moves for model in self.taken[node])
-        may_compute = node in self.sampled or self.may_compute(node)
-        return uses_replaced and may_compute and not kind.is_lazy and not kind.is_output
+    def _is_encoding_patch(self, node: str) -> bool:
+        """Returns whether a node that returns a model also encodes a text, which another GPU rounds differently."""
+        flow = self._flow
+        taken = {flow.type_of(*link) for link in flow.sources[node]}
+        encodes = "CLIP" in taken and "CONDITIONING" in flow.list_used_types(node) - taken
+        return encodes and not flow.classes[node].is_lazy
 
-    def list_used_models(self, node: str) -> frozenset[tuple[str, str]]:
-        """Returns the models that a node computes with or saves. A value of an unknown type may only be data."""
-        if self.is_likely_costly(node):
-            return self.taken[node]
-        sources = links(self.prompt[node]).values() if self.classes[node].is_output else ()
-        return frozenset().union(*(self.find_models(*link) for link in sources if self.type_of(*link) in WEIGHT_TYPES))
+    def _is_computing_patch(self, node: str) -> bool:
+        """Returns whether a pack's node may encode a tensor for a model that it returns, as an IPAdapter does.
 
-    def list_sharing(self, in_job: Collection[str]) -> list[tuple[str, str]]:
-        """Returns each costly node of a pack with a node outside the job that gets one of its models.
-
-        The costly node may change that model, and ComfyUI's copy would lack the change.
+        A pipe has the same sockets, but no setting of its own.
         """
-        users = {model: node for node in self.order if node not in in_job for model in self.list_used_models(node)}
-        costly = (node for node in in_job if not self.classes[node].is_builtin and self.is_likely_costly(node))
-        return sorted((node, users[model]) for node in costly for model in self.taken[node] if model in users)
+        flow = self._flow
+        kind = flow.classes[node]
+        if kind.is_builtin or kind.is_lazy or kind.is_output or node in flow.sampled:
+            return False
+        has_setting = not all(map(graph.is_link, flow.prompt[node]["inputs"].values()))
+        patches = "MODEL" in flow.list_used_types(node) and bool(flow.find_diffusion_loaders(node))
+        return patches and has_setting and flow.takes_tensor(node)
 
-    def list_showing(self, adoptable: Collection[str]) -> list[str]:
-        """Returns the packs' output nodes that ComfyUI must run too."""
-        return sorted(node for node in adoptable if self.classes[node].is_output and not self.classes[node].is_builtin)
+    def _list_skippable_patches(self, in_job: Container[str]) -> set[str]:
+        """Returns the nodes of which ComfyUI needs neither the models that they return nor those that they may change.
 
-    def find_adoption_obstacle(self, in_job: Collection[str], adoptable: Collection[str]) -> str:
-        """Returns a clause on a costly node of the job that ComfyUI must run too, or ""."""
-        describe = functools.partial(graph.describe_node, self.prompt)
-        for node in self.list_showing(adoptable):
-            return f"{describe(node)} shows or saves its result"
-        sharing = ((node, user) for node, user in self.list_sharing(in_job) if node in adoptable)
-        return next((f"{describe(node)} shares a model with {describe(user)}" for node, user in sharing), "")
-
-    def may_compute(self, node: str) -> bool:
-        """Returns False for a node that only patches its models or passes them on. A patch may encode an image."""
-        kinds = self.list_used_types(node)
-        has_data = any(not self.find_models(node, socket) for socket in self.sockets[node]) or bool(
-            kinds & ENCODING_TYPES
-        )
-        return (
-            has_data
-            or "MODEL" in kinds
-            and any(self.type_of(*link) == "VAE" for link in links(self.prompt[node]).values())
-        )
-
-    def resolve_constants(self, node: str) -> Node:
-        """Returns a loader with links only to computed values. It omits those that only place memory."""
-        inputs = {}
-        for name, given in self.prompt[node]["inputs"].items():
-            if (value := graph.read_constant(self.prompt, node, name)) is not None:
-                inputs[name] = value
-            elif graph.is_link(given) and not settings.places_memory(name):
-                inputs[name] = given
-        return make_stand_in(self.prompt[node]["class_type"], **inputs)
-
-    def explain_loaders(self, nodes: Iterable[str]) -> str:
-        """Returns a clause on the first of some loaders that the agent cannot replace, or ""."""
-        obstacles = ((node, self.moves[node].obstacle) for node in nodes)
-        return next((f"{graph.describe_node(self.prompt, node)} {clause}" for node, clause in obstacles if clause), "")
-
-    def needs_model(self, node: str) -> bool:
-        return bool(self.taken[node]) or self.is_loader(node) or self.sizes[node] > 0
-
-    def find_direct_obstacle(self, child_prompt: Prompt, inputs: dict[str, str]) -> str:
-        """Returns a clause on why a child cannot run a job with the user's loaders, or "".
-
-        Run on must repeat that job's image. ComfyUI can compute an input before that job only if it needs no model.
+        ComfyUI caches an adoptable node once for each GPU, so a patch that it had to repeat would hold its weights
+        twice.
         """
-        if node := find_cluster_node({node: self.prompt[node] for node in child_prompt}):
-            return f"{graph.describe_node(self.prompt, node)} uses the cluster"
-        for node in child_prompt:
-            for file, pcs in self.remote.get(node, {}).items():
-                return f"{file} is only on {' and '.join(pcs)}"
-            if (node in self.moves or node in self.local_encoders) and self.classes[node].obstacle:
-                return f"{graph.describe_node(self.prompt, node)} {self.classes[node].obstacle}"
-        return next((reason for node, reason in inputs.items() if self.needs_model(node)), "")
+        flow = self._flow
+        used_outside = {model for node in flow.order if node not in in_job for model in self._list_used_models(node)}
+        needed: set[str] = set()
+        for node in reversed(flow.order):  # Each node comes before its ancestors.
+            kind = flow.classes[node]
+            is_own = kind.is_builtin and not kind.is_lazy and not kind.is_output
+            is_skipped = node in in_job and (is_own or flow.is_likely_costly(node) or self._is_computing_patch(node))
+            if node in needed or not is_skipped:
+                needed.update(link[0] for link in flow.sources[node] if flow.find_models(*link))
+        return {node for node in flow.order if node not in needed and used_outside.isdisjoint(flow.taken[node])}
 
-    def plan(self) -> Plan:
-        enabled = set(self.order)
-        samplers = [node for node in self.samplers if node in enabled]
-        obstacle = next((self.blocked[node] for node in samplers if node in self.blocked and node in self.needed), "")
-        loaders = {node: frozenset(filter(self.is_on_cluster, self.find_diffusion_loaders(node))) for node in samplers}
-        loaders = {node: found for node, found in loaders.items() if found}
-        if not loaders:
-            return Plan(obstacle=obstacle if self.mode is not Mode.EXPLICIT else "", staying=self.staying)
-        diffusion = sorted(frozenset().union(*loaders.values()))
-        targets = [] if self.mode is Mode.EXPLICIT else list(filter(self.is_target, self.order))
-        if self.moves and (reason := self.find_fallback_obstacle()):
-            targets, obstacle = [], f"{reason}, which cannot return to ComfyUI's models"
-        nodes = {node: self.make_child_node(node) for node in self.order}
-        child_prompt = {node: nodes[node] for node in ancestors(nodes, targets)}
-        loaders = {
-            node: found for node, found in loaders.items() if node in child_prompt and node not in self.blocked
-        } or loaders
-        files = frozenset(map(self.identify_loader, diffusion))
-        work = forwards.SamplerWork(self.prompt, self.classes, loaders)
-        conditions = max(map(work.count_conditions, loaders))
-        busiest = max(loaders, key=lambda node: work.count_forwards(node) * work.count_steps(node))
-        remote_loaders = [node for node in self.order if node in self.moves and node in self.remote]
-        outputs = ((node, socket) for node, sockets in list(self.sockets.items()) for socket in sockets)
-        unused = (
-            (node, socket)
-            for node in self.sampled
-            for socket in set(range(len(self.classes[node].outputs))) - self.sockets[node]
+    def _list_skippable_loaders(self, in_job: Container[str]) -> frozenset[str]:
+        """Returns the loaders of models that only the job needs, of a pack's own type and from a named file."""
+        flow = self._flow
+        needed: set[str] = set()
+        for node in flow.order:
+            kind = flow.classes[node]
+            if node not in in_job or kind.is_lazy or kind.is_output or not WEIGHT_TYPES.isdisjoint(kind.outputs):
+                needed.update([node], (model.loader for model in flow.taken[node]))
+        unneeded = (node for node in self._samplers_loaders - needed - flow.sampled if node in in_job)
+        return frozenset(node for node in unneeded if flow.sizes[node] and not flow.makes_data(node))
+
+    def _has_unknown_work(self, nodes: Iterable[str], adoptable: Container[str]) -> bool:
+        flow = self._flow
+
+        def is_unknown(node: str) -> bool:
+            kind = flow.classes[node]
+            if kind.is_builtin:
+                return flow.is_likely_costly(node) and not self._is_known_work(node)
+            # Only running such a node shows its cost. A depth estimator has the sockets of a blur.
+            may_hide_model = not kind.is_pure and node in adoptable and flow.makes_data(node)
+            is_costly = flow.is_likely_costly(node) or self._is_computing_patch(node)
+            return may_hide_model or is_costly or self._makes_code(node)
+
+        return any(map(is_unknown, nodes))
+
+    def _is_known_work(self, node: str) -> bool:
+        """Returns whether one of ComfyUI's costly nodes samples, encodes or decodes with models of listed loaders."""
+        flow = self._flow
+        is_sampler = node in flow.samplers
+        if flow.classes[node].needs_own_weights or is_sampler and not flow.find_diffusion_loaders(node):
+            return False
+        loaders = flow.find_diffusion_loaders(node) if is_sampler else (model.loader for model in flow.taken[node])
+        return any(loader in self._listed and not self._listed[loader].is_wrapped for loader in loaders)
+
+    def _makes_code(self, node: str) -> bool:
+        """Returns whether a pack's node makes an object such as a sampler, or loads a model in an unknown way."""
+        used = self._flow.list_used_types(node)
+        if moves.has_replacement(self._flow.prompt[node]["class_type"]):
+            return False
+        return not used.isdisjoint(CODE_TYPES) or not self._flow.taken[node] and not used.isdisjoint(WEIGHT_TYPES)
+
+    # The following methods are about guests.
+
+    def _divide(self, job: JobPlan, worker: WorkerKind, preparing: Container[str] = ()) -> guests.Division:
+        loaders = {node for node in job.users_loaders if node not in preparing}
+        return guests.divide(job, worker, loaders, self._listed, self._flow.catalog.measure_models, self._offered)
+
+    def _restrict(
+        self, local: JobPlan, blocked: Mapping[str, Refusal], worker: WorkerKind, division: guests.Division
+    ) -> JobPlan | Refusal:
+        """Returns the job without the nodes that a guest refuses, and without their descendants.
+
+        A child on this PC runs a small refused loader, as far as its model only prepares data. The guest must still get
+        each sampler of a listed loader, because the scheduler expects the same steps from every GPU.
+        """
+        flow = self._flow
+        small = (node for node in division.refused if flow.sizes[node] <= MAX_PREPARING_BYTES)
+        preparing = {node for node in small if node not in self._listed} & self._loaders - self._samplers_loaders
+        job = self._build(blocked, preparing) if preparing else local
+        assert isinstance(job, JobPlan)
+        required = {node for node in local.samplers if self._listed.keys() & flow.find_diffusion_loaders(node)}
+        while (division := self._divide(job, worker, preparing)).refused:
+            lost = _spread(job.child_prompt, division.refused)
+            blocked = self._block({**lost, **blocked})
+            smaller = self._build(blocked, preparing)
+            if isinstance(smaller, Refusal) or not smaller.samplers >= (required or local.samplers):
+                causes = (lost[node] for node in job.child_prompt if node in lost and node in local.samplers)
+                return next(causes, next(iter(division.refused.values())))
+            job = smaller
+        return self._adapt(job, division.inputs)
+
+    def _adapt(self, job: JobPlan, guest_inputs: frozenset[str]) -> JobPlan:
+        """Returns a job for a guest. Its CPU rounds a resized image differently, so ComfyUI takes that one too."""
+        flow = self._flow
+        on_guest = set(filter(job.runs, job.child_prompt)).difference(ancestors(job.child_prompt, guest_inputs))
+
+        def is_transforming(node: str) -> bool:
+            has_result = not flow.list_used_types(node).isdisjoint(("MASK", *RESULT_TYPES))
+            return has_result and flow.takes_tensor(node) and not flow.classes[node].is_output
+
+        return dataclasses.replace(
+            job,
+            guest_inputs=guest_inputs,
+            adoptable=frozenset(node for node in on_guest if node in job.adoptable or is_transforming(node)),
+            has_unknown_work=job.has_unknown_work and self._has_unknown_work(on_guest, job.adoptable),
         )
-        inputs = {
-            node: self.inputs[node] for node in ancestors(child_prompt, targets, self.is_lazy) if node in self.inputs
-        }
-        users_loaders = {node: self.resolve_constants(node) for node in child_prompt if node in self.moves}
-        shareable = self.find_shareable(child_prompt)
-        job = {**child_prompt, **users_loaders}
-        measure = self.catalog.measure_models
-        division = guests.divide(job, targets, self.classes, users_loaders, shareable, measure, self.offered)
-        with_local_files = [node for node in users_loaders if self.moves[node].needs_local_file]
-        in_job = [node for node, value in child_prompt.items() if value["class_type"] != INPUT_NODE]
-        adoptable = set(filter(self.is_adoptable, in_job))
-        direct_obstacle = self.find_direct_obstacle(child_prompt, inputs)
-        return Plan(
-            mode=self.mode,
-            digests=self.digests,
-            classes=self.classes,
-            objects=frozenset(link for link in outputs if self.find_models(*link)),
-            unused_objects=frozenset(link for link in unused if self.find_models(*link)),
-            samplers=frozenset(samplers),
-            sampled=frozenset(self.sampled),
-            moves=self.moves,
-            loaders=loaders,
-            files=files,
-            weights=frozenset(self.digests[node] for node in self.order if self.changes_weights(node)),
-            shape=graph.digest([sorted(files), conditions, self.describe_sizes()]),
-            steps=sum(map(work.count_steps, loaders)),
-            forwards_per_step=work.count_forwards(busiest),
-            steps_at_once=2 if any(_enables_parallel_steps(self.prompt[node]) for node in self.order) else 1,
-            is_video=sizes.has_video(self.prompt, loaders),
-            child_prompt=child_prompt,
-            targets=tuple(targets),
-            shareable=shareable,
-            inputs=inputs,
-            key=graph.digest([self.mode.name, [[node, self.digests[node]] for node in child_prompt], *self.remote]),
-            obstacle=obstacle if self.mode is not Mode.EXPLICIT else "",
-            adoptable=frozenset(adoptable),
-            transforming=frozenset(filter(self.is_transforming, in_job)),
-            users_loaders=users_loaders,
-            direct_obstacle=direct_obstacle or self.find_adoption_obstacle(set(in_job), adoptable),
-            guest_inputs=division.inputs,
-            guest_obstacle=self.explain_loaders(with_local_files) or division.obstacle,
-            unlisted_node=division.unlisted_node,
-            consent_node=division.consent_node,
-            agent_obstacle=self.explain_loaders(node for node in (*diffusion, *self.moves) if node in self.moves),
-            remote_files={file: pcs for node in remote_loaders for file, pcs in self.remote[node].items()},
-            remote_loaders=frozenset(remote_loaders),
-            staying=self.staying,
-        )
 
 
-def is_bundle(node: Node, outputs: set[str]) -> bool:
-    """Returns whether a node with a sampler's types only packs or unpacks a pipe.
-
-    A pipe may carry a seed, as rgthree's Context does. Unlike a sampler, that node has no setting of its own.
-    """
-    passes_numbers = "INT" in outputs and all(map(graph.is_link, node["inputs"].values()))
-    sampling_inputs = "sigmas" if passes_numbers else "steps|seed|sigmas"
-    return "MODEL" in outputs and not any(re.search(sampling_inputs, name) for name in node["inputs"])
-
-
-def _enables_parallel_steps(node: Node) -> bool:
-    return node["class_type"] in PARALLEL_STEPS and bool(node["inputs"].get("enabled", True))
+def _spread(prompt: Prompt, refused: Mapping[str, Refusal]) -> dict[str, Refusal]:
+    """Returns some refused nodes and all their descendants, each with its cause. A lazy node may choose any input."""
+    causes: dict[str, Refusal | None] = graph.fold(
+        prompt, prompt, lambda node, given: next(filter(None, given.values()), refused.get(node))
+    )
+    return {node: cause for node, cause in causes.items() if cause}

@@ -13,53 +13,52 @@ import dataclasses
 from collections.abc import Collection, Mapping
 
 from . import graph
-from .graph import Prompt
-from .job_planner import TENSOR_TYPES
-from .plan import MissingFile, Plan
+from .dataflow import Dataflow
+from .plan import JobPlan, MissingFile
+from .sockets import TENSOR_TYPES
 
 NAME_TYPES = {"STRING", "COMBO", "INT", "FLOAT", "BOOLEAN", "*"}  # A node with only these outputs passes a name on.
 
 ByNode = Mapping[str, Collection[MissingFile]]
 
 
-def find_loaders(prompt: Prompt, plan: Plan, named: ByNode) -> dict[str, set[MissingFile]]:
-    """Returns the nodes of an output plan that load missing files, each with those files.
+def find_loaders(flow: Dataflow, named: ByNode) -> dict[str, set[MissingFile]]:
+    """Returns the nodes that load missing files, each with those files.
 
-    A name may reach such a node from a text or a stack of LoRAs. prompt has each node after its ancestors.
+    A name may reach such a node from a text or a stack of LoRAs.
     """
     carried: dict[str, set[MissingFile]] = {}
     loaders = {}
-    for node, value in prompt.items():
-        sources = graph.links(value).values()
-        inherited = (file for link in sources if _may_hold_name(plan, link) for file in carried[link[0]])
+    for node in flow.order:
+        inherited = (file for link in flow.sources[node] if _may_hold_name(flow, link) for file in carried[link[0]])
         carried[node] = {*named.get(node, ()), *inherited}
-        kind = plan.classes[node]
-        may_load = not plan.objects.isdisjoint(sources) or not NAME_TYPES.issuperset(kind.outputs)
+        kind = flow.classes[node]
+        may_load = bool(flow.taken[node]) or not NAME_TYPES.issuperset(kind.outputs)
         if carried[node] and may_load and not kind.is_output:
             loaders[node] = carried[node]
     return loaders
 
 
-def _may_hold_name(plan: Plan, link: graph.Link) -> bool:
-    node, socket = link
-    return link not in plan.objects and TENSOR_TYPES.isdisjoint(plan.classes[node].outputs[socket : socket + 1])
+def _may_hold_name(flow: Dataflow, link: graph.Link) -> bool:
+    return not flow.find_models(*link) and flow.type_of(*link) not in TENSOR_TYPES
 
 
-def adapt(plan: Plan, loaders: ByNode) -> Plan:
-    """Returns an output plan in which ComfyUI skips some loaders. It is empty if a guest would run none of them.
+def list_guest_nodes(job: JobPlan) -> set[str]:
+    """Returns the nodes of a guest's job that no child on this PC runs."""
+    return job.child_prompt.keys() - graph.ancestors(job.child_prompt, job.guest_inputs)
+
+
+def adapt(job: JobPlan, skipped: frozenset[str], sampled: Collection[str]) -> JobPlan:
+    """Returns a job in which ComfyUI skips some loaders.
 
     ComfyUI cannot take over after a miss. So it also adopts its own cheap tensors, which another version may compute
     differently, and the job keeps each sampler, whose loaders may have left ComfyUI's cache.
     """
-    on_this_pc = graph.ancestors(plan.child_prompt, plan.guest_inputs)
-    on_guest = {node: plan.classes[node] for node in plan.child_prompt.keys() - on_this_pc}
-    if not (skipped := frozenset(loaders.keys() & on_guest.keys())):
-        return Plan()
-    cheap = (node for node, kind in on_guest.items() if kind.is_builtin and TENSOR_TYPES.issuperset(kind.outputs))
+    kinds = ((node, job.classes[node]) for node in list_guest_nodes(job))
+    cheap = (node for node, kind in kinds if kind.is_builtin and kind.is_pure and TENSOR_TYPES.issuperset(kind.outputs))
     return dataclasses.replace(
-        plan,
-        missing_files=tuple(sorted({file for node in skipped for file in loaders[node]})),
+        job,
         missing_loaders=skipped,
-        adoptable=plan.adoptable.union(skipped, (node for node in cheap if on_guest[node].is_pure)),
-        shareable={node: sockets for node, sockets in plan.shareable.items() if node not in plan.sampled},
+        adoptable=job.adoptable.union(skipped, cheap),
+        shareable={node: sockets for node, sockets in job.shareable.items() if node not in sampled},
     )

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""A plan: how one prompt is divided between ComfyUI and a child process. planner.py makes plans."""
+"""A plan: the facts of one prompt, its job and its split model. planner.py makes plans."""
 
 from __future__ import annotations
 
@@ -9,11 +9,12 @@ import dataclasses
 import enum
 import functools
 import re
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from . import graph
 from .graph import Link, Node, Prompt, ancestors, links
+from .refusals import NO_SAMPLER, Obstacle, Refusal
 
 if TYPE_CHECKING:
     from .moves import Move
@@ -23,12 +24,23 @@ PRELOAD_NODE = "DistorchLookaheadPreload"  # moves a model to a child's GPU befo
 LOADER_PREFIX = "DistorchLoad"
 RUN_ON_CLUSTER = "DistorchRunOnCluster"
 CHAINING_CLASSES = re.compile("shark.*sampler", re.IGNORECASE)  # RES4LYF's samplers, whose LATENT holds their model
+# These follow from the user's choices or from a prompt's purpose, so the tab does not report them as obstacles.
+UNREPORTED = (Obstacle.NO_SAMPLER, Obstacle.EXPLICIT_LOADER, Obstacle.SHARED_BY_ALL)
 
 
 class Mode(enum.Enum):
     EXPLICIT = enum.auto()  # the prompt's loaders stay as they are
     OTHER_PCS = enum.auto()  # they are replaced only if another PC samples the prompt
     SHARED = enum.auto()  # they are replaced for the whole cluster
+
+
+class WorkerKind(enum.Enum):
+    """The node classes that a worker accepts. Each kind accepts those of the later kinds."""
+
+    LOCAL = enum.auto()  # A child in ComfyUI's PC.
+    CONSENTING = enum.auto()  # A guest whose owner has allowed all installed nodes.
+    CONFINED = enum.auto()  # A guest on a PC that confines native reads.
+    UNCONFINED = enum.auto()  # Any other guest.
 
 
 @dataclasses.dataclass(frozen=True)
@@ -40,7 +52,7 @@ class NodeClass:
     is_for_confined_guests: bool = False  # A PC that confines native reads accepts it.
     is_for_consenting_guests: bool = False  # A PC accepts it if its owner has allowed all installed nodes.
     is_builtin: bool = False  # It belongs to ComfyUI or to this pack.
-    needs_own_weights: bool = False  # Only the job of an output_plan can run it.
+    needs_own_weights: bool = False  # It cannot run with a split model.
     is_output: bool = False
     begins_loop: bool = False  # ComfyUI runs copies of the nodes after it, which no job can know.
     is_lazy: bool = False  # it decides at run time which inputs it needs
@@ -67,123 +79,34 @@ class Cut(NamedTuple):
     sent: list[str]  # nodes that are replaced by ComfyUI's outputs
     missing: list[str]  # of Plan.inputs
 
-    def with_loaders(self, loaders: Prompt) -> Cut:
-        return self._replace(prompt={node: loaders.get(node, value) for node, value in self.prompt.items()})
 
+@dataclasses.dataclass(frozen=True, eq=False)
+class JobPlan:
+    """The nodes that a worker runs with the user's own loaders. ComfyUI adopts the outputs of the costly ones."""
 
-@dataclasses.dataclass(frozen=True)
-class Plan:
-    """How one prompt is divided between ComfyUI and a child. It has no targets if nothing can be sampled ahead."""
-
-    mode: Mode = Mode.EXPLICIT
-    # By node id, each after its ancestors. A digest covers a node's class, inputs and ancestors, but not their files.
-    digests: dict[str, str] = dataclasses.field(default_factory=dict)
-    classes: dict[str, NodeClass] = dataclasses.field(default_factory=dict)
-    objects: frozenset[Link] = frozenset()  # the outputs that hold a model
-    unused_objects: frozenset[Link] = frozenset()  # the same for the unconnected outputs of sampled nodes
-    samplers: frozenset[str] = frozenset()  # including those that stay in ComfyUI
-    sampled: frozenset[str] = frozenset()  # samplers and their descendants
-    moves: dict[str, Move] = dataclasses.field(default_factory=dict)  # the loaders whose models another GPU may have
-    # It has the loaders of each sampler's diffusion models.
-    loaders: dict[str, frozenset[str]] = dataclasses.field(default_factory=dict)
-    files: frozenset[str] = frozenset()  # the digests of those loaders
-    weights: frozenset[str] = frozenset()  # the digests of the LoRAs, merges and ControlNets of those models
-    shape: str = ""  # equal for prompts that are equally much work
-    steps: int = 0  # estimated, of all samplers
-    forwards_per_step: int = 1
-    steps_at_once: int = 1  # 2 if a sampler may finish its steps in pairs
-    is_video: bool = False  # see sizes.has_video
+    # Each node follows its ancestors. An INPUT_NODE stands for a node that only ComfyUI can run.
     child_prompt: Prompt = dataclasses.field(default_factory=dict)
-    targets: tuple[str, ...] = ()  # the nodes that the child is asked for
-    # These nodes have only data. Each has the sockets that the child uses.
+    classes: Mapping[str, NodeClass] = dataclasses.field(default_factory=dict)  # It covers at least those nodes.
+    targets: tuple[str, ...] = ()  # The nodes that the worker is asked for.
+    samplers: frozenset[str] = frozenset()
+    users_loaders: Prompt = dataclasses.field(default_factory=dict)  # The nodes that load models.
+    # These nodes have only data, which ComfyUI may send. Each has the sockets that the job uses.
     shareable: dict[str, frozenset[int]] = dataclasses.field(default_factory=dict)
-    # ComfyUI must send these shareable nodes. Each has the reason.
-    inputs: dict[str, str] = dataclasses.field(default_factory=dict)
-    key: str = ""  # equal for prompts with the same job
-    obstacle: str = ""  # names the node that keeps a sampler in ComfyUI, or is empty
-    # These are the loaders of moves in child_prompt, as the user has them.
-    users_loaders: Prompt = dataclasses.field(default_factory=dict)
-    direct_obstacle: str = ""  # a clause on why a child cannot run it with those loaders
-    guest_inputs: frozenset[str] = frozenset()  # the nodes whose data a child on this PC computes for a guest child
-    guest_obstacle: str = ""  # a clause on why a guest child on another PC cannot run this plan; see output_plan
-    unlisted_node: str = ""  # It names a node of the job that only a guest with confined reads runs.
-    consent_node: str = ""  # It names a node that a guest runs only if its owner has allowed all installed nodes.
-    # A clause on why only a direct child can run it. Its moves then have no replacing nodes.
-    agent_obstacle: str = ""
-    # The files of replaced loaders that ComfyUI lacks, each with the PCs that have it. Those PCs may be absent now.
-    remote_files: dict[str, tuple[str, ...]] = dataclasses.field(default_factory=dict)
-    remote_loaders: frozenset[str] = frozenset()  # the loaders of those files, which ComfyUI itself cannot run
-    # These loaders are not replaced. Each has its Move.obstacle.
-    staying: dict[str, str] = dataclasses.field(default_factory=dict)
-    # The plan of a direct job that runs all costly nodes, also with models that no agent can load. It may be None.
-    output_plan: Plan | None = None
-    has_unknown_work: bool = False  # That job computes more than ComfyUI's own samplers, encoders and decoders.
-    adoptable: frozenset[str] = frozenset()  # The nodes of the job that may turn out to be costly.
-    transforming: frozenset[str] = frozenset()  # The nodes of the job that make images or latents from tensors.
-    skippable_loaders: frozenset[str] = frozenset()  # In an output_plan: see job_data/sole_copies.py.
-    # It names the proof that another version of ComfyUI needs, and is empty if there can be none. See version_keys.py.
-    version_key: str = ""
-    missing_files: tuple[MissingFile, ...] = ()  # Only a guest on a PC that has them all can run its output_plan.
-    missing_loaders: frozenset[str] = frozenset()  # In an output_plan: the nodes that load those. ComfyUI skips them.
+    inputs: dict[str, Refusal] = dataclasses.field(default_factory=dict)  # ComfyUI must send these shareable nodes.
+    guest_inputs: frozenset[str] = frozenset()  # A child on this PC computes the data of these nodes for a guest.
+    adoptable: frozenset[str] = frozenset()  # These nodes may turn out to be costly.
+    skippable_loaders: frozenset[str] = frozenset()  # See job_data/sole_copies.py.
+    missing_loaders: frozenset[str] = frozenset()  # They load Plan.missing_files, so ComfyUI skips them.
+    has_unknown_work: bool = False  # It computes more than ComfyUI's own samplers, encoders and decoders.
+    left_out: Refusal | None = None  # Why the first costly node outside the job stays in ComfyUI.
 
-    @property
-    def is_empty(self) -> bool:
-        return not self.digests
-
-    @property
-    def needs_guest(self) -> bool:
-        """Whether neither ComfyUI nor an agent can compute it, because of its missing files."""
-        return bool(self.missing_files and self.agent_obstacle)
-
-    @functools.cached_property
-    def models(self) -> frozenset[str]:
-        """Identifies a workflow: the prompts that use the same deployments of diffusion models."""
-        return self.files and self.files | {self.mode.name}
-
-    @functools.cached_property
-    def kind(self) -> str:
-        """Is equal for prompts that take equally long."""
-        return f"{self.mode.name} {self.shape}"
-
-    @functools.cached_property
-    def structure(self) -> str:
-        """Is equal for prompts that run the same code with the same diffusion models, whatever their sizes."""
-        nodes = {
-            (value["class_type"], str(value["inputs"].get("sampler_name"))) for value in self.child_prompt.values()
-        }
-        return graph.digest([sorted(self.models), sorted(nodes)])
-
-    @functools.cached_property
-    def sampler_digests(self) -> frozenset[str]:
-        return frozenset(self.digests[node] for node in self.loaders)
-
-    @functools.cached_property
-    def input_sockets(self) -> dict[str, frozenset[int]]:
-        """The inputs of this plan and of its output_plan, each with the sockets that their jobs use."""
-        sockets = dict(self.output_plan.input_sockets) if self.output_plan else {}
-        own = () if self.direct_obstacle else self.inputs  # A split model needs no data ahead of its turn.
-        sockets.update({node: self.shareable[node].union(sockets.get(node, ())) for node in own})
-        return sockets
-
-    @functools.cached_property
-    def for_guest(self) -> Plan:
-        """This plan for a guest. Its CPU rounds a resized image differently, so ComfyUI takes that one too."""
-        on_this_pc = ancestors(self.child_prompt, self.guest_inputs)
-        return dataclasses.replace(self, adoptable=(self.adoptable | self.transforming).difference(on_this_pc))
+    def runs(self, node: str) -> bool:
+        return node in self.child_prompt and self.child_prompt[node]["class_type"] != INPUT_NODE
 
     def list_guest_data(self, prompt: Prompt, targets: list[str]) -> list[str]:
         """Returns the guest_inputs that a job needs, and that ComfyUI has not computed. prompt has the job's nodes."""
         needed = ancestors(prompt, targets, self.guest_inputs.__contains__)
         return [node for node in needed if node in self.guest_inputs and prompt[node]["class_type"] != INPUT_NODE]
-
-    def list_costly(self) -> list[str]:
-        """Returns the shareable nodes that use a model."""
-        return [node for node in self.shareable if not self.objects.isdisjoint(links(self.child_prompt[node]).values())]
-
-    def is_data_node(self, node: str) -> bool:
-        """Returns whether the child computes a node before the samplers, only from data, and it returns only data."""
-        is_computed = node in self.shareable and self.child_prompt[node]["class_type"] != INPUT_NODE
-        return is_computed and node not in self.sampled and node not in self.list_costly()
 
     def cut(self, is_held: Callable[[str], bool], unavailable: Collection[str] = ()) -> Cut:
         """Returns the job without the nodes whose outputs ComfyUI has.
@@ -200,6 +123,139 @@ class Plan:
         prompt = {node: make_stand_in(INPUT_NODE) if node in held else self.child_prompt[node] for node in order}
         missing = [node for node in order if node in self.inputs and node not in held]
         return Cut(prompt, targets, [node for node in order if node in held], missing)
+
+
+@dataclasses.dataclass(frozen=True)
+class SplitPlan:
+    """The loaders that a split model replaces, and the nodes that then get the cluster's models."""
+
+    moves: dict[str, Move]  # By loader. Each has a replacing node.
+    nodes: frozenset[str]  # Any other node gets ComfyUI's own models.
+    remote_loaders: frozenset[str] = frozenset()  # ComfyUI lacks their files, so it cannot run them itself.
+    left_out: Refusal | None = None  # Why the first sampler outside those nodes keeps ComfyUI's model.
+
+    @property
+    def replacements(self) -> Prompt:
+        """The replacing loaders of those nodes."""
+        return {node: move.node for node, move in self.moves.items() if move.node and node in self.nodes}
+
+
+@dataclasses.dataclass(frozen=True)
+class Plan:
+    """The facts of a prompt, its job for each kind of worker, and its split model. Each of those may be refused.
+
+    A prompt without a model that could leave ComfyUI has an empty plan, which has only refusals.
+    """
+
+    mode: Mode = Mode.EXPLICIT
+    key: str = ""  # It is equal for prompts with the same job.
+
+    # These facts are about the nodes.
+    prompt: Prompt = dataclasses.field(default_factory=dict)  # The nodes that may run, each after its ancestors.
+    # By node id, each after its ancestors. A digest covers a node's class, inputs and ancestors, but not their files.
+    digests: dict[str, str] = dataclasses.field(default_factory=dict)
+    classes: dict[str, NodeClass] = dataclasses.field(default_factory=dict)
+    objects: frozenset[Link] = frozenset()  # The outputs that hold a model.
+    unused_objects: frozenset[Link] = frozenset()  # The same for the unconnected outputs of sampled nodes.
+    samplers: frozenset[str] = frozenset()  # Including those that stay in ComfyUI.
+    sampled: frozenset[str] = frozenset()  # The samplers and their descendants.
+    shareable: frozenset[str] = frozenset()  # The nodes whose data may serve a later prompt.
+
+    # These facts are about the models.
+    # It has the loaders of the diffusion models of each sampler that another GPU may compute.
+    loaders: dict[str, frozenset[str]] = dataclasses.field(default_factory=dict)
+    movable: dict[str, Move] = dataclasses.field(default_factory=dict)  # Loaders whose models another GPU may have.
+    unreplaced: dict[str, Refusal] = dataclasses.field(default_factory=dict)  # Listed loaders without a replacement.
+    files: frozenset[str] = frozenset()  # The digests of the diffusion models' loaders.
+    weights: frozenset[str] = frozenset()  # The digests of the LoRAs, merges and ControlNets of those models.
+    # The loaders' files that ComfyUI lacks, each with the PCs that have it. Those PCs may be absent now.
+    remote_files: dict[str, tuple[str, ...]] = dataclasses.field(default_factory=dict)
+    missing_files: tuple[MissingFile, ...] = ()  # Only a guest on a PC that has them all can run the job.
+
+    # These facts are about the samplers' work, as far as the prompt's constants show it.
+    shape: str = ""  # It is equal for prompts that are equally much work.
+    steps: int = 0  # Of all samplers.
+    forwards_per_step: int = 1
+    steps_at_once: int = 1  # It is 2 if a sampler may finish its steps in pairs.
+    is_video: bool = False  # See sizes.has_video.
+
+    jobs: Mapping[WorkerKind, JobPlan | Refusal] = dataclasses.field(default_factory=lambda: refuse_jobs(NO_SAMPLER))
+    split: SplitPlan | Refusal = NO_SAMPLER
+    # It names the proof that another version of ComfyUI needs, and is empty if there can be none. See version_keys.py.
+    version_key: str = ""
+
+    @property
+    def is_empty(self) -> bool:
+        return not self.digests
+
+    def find_job(self, worker: WorkerKind = WorkerKind.LOCAL) -> JobPlan | None:
+        """Returns None if that kind of worker is refused. A guest's job has no node that the local one lacks."""
+        job = self.jobs[worker]
+        return job if isinstance(job, JobPlan) else None
+
+    def find_split(self) -> SplitPlan | None:
+        return self.split if isinstance(self.split, SplitPlan) else None
+
+    @property
+    def can_move(self) -> bool:
+        """Whether it has a job or a split model."""
+        return bool(self.find_job() or self.find_split())
+
+    @property
+    def needs_worker(self) -> bool:
+        """Whether it has a job, and no split model."""
+        return bool(self.find_job()) and not self.find_split()
+
+    @property
+    def refusal(self) -> Refusal | None:
+        """Why a prompt that could have moved has neither a job nor a split model, or None."""
+        job = self.jobs[WorkerKind.LOCAL]
+        if isinstance(job, JobPlan) or isinstance(self.split, SplitPlan):
+            return None
+        refusals = (self.split, job) if self.remote_files else (job, self.split)
+        return next((each for each in refusals if each.obstacle not in UNREPORTED), None)
+
+    @property
+    def needs_guest(self) -> bool:
+        """Whether neither ComfyUI nor an agent can compute it, because of its missing files."""
+        return bool(self.missing_files) and not self.find_split()
+
+    @functools.cached_property
+    def models(self) -> frozenset[str]:
+        """Identifies a workflow: the prompts that use the same deployments of diffusion models."""
+        return self.files and self.files | {self.mode.name}
+
+    @functools.cached_property
+    def kind(self) -> str:
+        """Is equal for prompts that take equally long."""
+        return f"{self.mode.name} {self.shape}"
+
+    @functools.cached_property
+    def structure(self) -> str:
+        """Is equal for prompts whose jobs run the same code with the same diffusion models, whatever their sizes."""
+        values = (self.find_job() or NO_JOB).child_prompt.values()
+        nodes = {(value["class_type"], str(value["inputs"].get("sampler_name"))) for value in values}
+        return graph.digest([sorted(self.models), sorted(nodes)])
+
+    @functools.cached_property
+    def sampler_digests(self) -> frozenset[str]:
+        return frozenset(self.digests[node] for node in self.loaders)
+
+    @functools.cached_property
+    def input_sockets(self) -> dict[str, frozenset[int]]:
+        """The nodes whose data ComfyUI must send for a job, each with the sockets that the job uses."""
+        job = self.find_job() or NO_JOB
+        return {node: job.shareable[node] for node in job.inputs}
+
+    def takes_model(self, node: str) -> bool:
+        return not self.objects.isdisjoint(links(self.prompt[node]).values())
+
+
+def refuse_jobs(refusal: Refusal) -> dict[WorkerKind, JobPlan | Refusal]:
+    return dict.fromkeys(WorkerKind, refusal)
+
+
+NO_JOB = JobPlan()
 
 
 def find_cluster_loaders(prompt: Prompt) -> Prompt:

@@ -15,7 +15,7 @@ import torch
 
 from ...prompts import graph
 from ...prompts.graph import Prompt
-from ...prompts.job_planner import COUNTERS, TENSOR_TYPES, WEIGHT_TYPES
+from ...prompts.sockets import COUNTERS, TENSOR_TYPES, WEIGHT_TYPES
 from ..calls import model_state
 from ..outputs import description, model_changes
 

@@ -21,7 +21,7 @@ from ...forwards import call_cache
 from ...forwards.call_cache import Call
 from ...host import file_stamps, values
 from ...prompts import graph
-from ...prompts.job_planner import WEIGHT_TYPES
+from ...prompts.sockets import WEIGHT_TYPES
 from ..calls import first_steps, keys, pack_code, tracking
 from ..calls import results as call_results
 from ..calls.description import NoKey

@@ -452,7 +452,7 @@ class MemoryExhausted(Event):
 
     obstacle: str = ""  # A clause on why it cannot restart.
     waited_seconds: float = 0.0
-    agent_obstacle: str = ""  # A clause on why only a worker could compute the failed node.
+    node: str = ""  # The failed one. It is empty if any route may take it.
 
 
 @dataclass(frozen=True)

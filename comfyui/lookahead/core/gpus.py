@@ -9,6 +9,7 @@ import dataclasses
 import functools
 from typing import NamedTuple
 
+from ...prompts.plan import WorkerKind
 from ..reasons import Reason
 
 SWITCHED_OFF = Reason.SWITCHED_OFF()  # This is the absence of a GPU that the user has switched off.
@@ -67,6 +68,14 @@ class GPU:
     def rounds_like_own(self) -> bool:
         """Whether its guest can be bit-identical with ComfyUI. One on a CPU serves only a ComfyUI without a GPU."""
         return self.equals_own or self.device == "cpu"
+
+    @property
+    def worker_kind(self) -> WorkerKind:
+        if not self.accepts_guests:
+            return WorkerKind.LOCAL
+        if self.allows_all_nodes:
+            return WorkerKind.CONSENTING
+        return WorkerKind.CONFINED if self.confines_guests else WorkerKind.UNCONFINED
 
     @property
     def takes_direct_jobs(self) -> bool:

@@ -51,6 +51,8 @@ class Notes:
 def _name_suspects(job: Job) -> str:
     """Only nodes of other packs, and those that read a file, can compute something else at their turn."""
     classes = job.plan.classes
-    suspects = [node for node in job.list_nodes() if not classes[node].is_pure and node not in job.own_plan.moves]
+    suspects = [
+        node for node in job.list_nodes() if not classes[node].is_pure and node not in job.own_plan.users_loaders
+    ]
     suspects.sort(key=lambda node: not classes[node].may_change)
     return " or ".join(graph.describe_node(job.cut.prompt, node) for node in suspects[:MAX_SUSPECTS])

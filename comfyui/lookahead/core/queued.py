@@ -11,7 +11,7 @@ from typing import Any
 
 from ...prompts import graph
 from ...prompts.graph import Prompt
-from ...prompts.plan import Cut, Plan
+from ...prompts.plan import NO_JOB, Cut, JobPlan, Plan
 from ..reasons import Reason
 from .options import LIST_FILE
 from .placement.origins import Origin
@@ -55,8 +55,8 @@ class Queued:
     outputs: Sequence[str] = ()
     input_digests: Mapping[str, str] = dataclasses.field(default_factory=dict)  # By sampler: of its input files.
     is_refused: bool = False  # A job for it has failed, or could not be made.
-    unavailable: set[str] = dataclasses.field(default_factory=set)  # The Plan.inputs that cannot be computed early.
-    _cut_key: tuple[set[str], set[str]] | None = None
+    unavailable: set[str] = dataclasses.field(default_factory=set)  # The JobPlan.inputs that cannot be computed early.
+    _cut_key: tuple[JobPlan, set[str], set[str]] | None = None
     _cut: Cut | None = None
 
     @property
@@ -71,12 +71,11 @@ class Queued:
     def list_classes(self) -> set[str]:
         return {value["class_type"] for value in self.prompt.values()}
 
-    def cut(self, held: Mapping[str, Held]) -> Cut:
-        """Returns the nodes of its job. The result is memoised, because each tick asks for every prompt."""
-        held_nodes = list_held(self.plan, held)
-        key = (held_nodes, set(self.unavailable))
+    def cut(self, job: JobPlan, held: Mapping[str, Held]) -> Cut:
+        """Returns the nodes of one of its jobs. The result is memoised, because each tick asks for every prompt."""
+        key = (job, list_held(self.plan, job, held), self.unavailable & job.inputs.keys())
         if self._cut is None or self._cut_key != key:
-            self._cut = self.plan.cut(held_nodes.__contains__, self.unavailable)
+            self._cut = job.cut(key[1].__contains__, key[2])
             self._cut_key = key
         return self._cut
 
@@ -87,21 +86,23 @@ class Queued:
         """
         digests = self.plan.digests
         classes = self.plan.classes
-        impossible = []
-        for node in missing:
-            # Only a lazy node can tell which of its inputs would run.
-            changed = graph.ancestors(self.prompt, [node], lambda n: digests[n] in known or classes[n].is_lazy)
-            impure = [other for other in changed if digests[other] not in known and not classes[other].is_pure]
-            if impure:
-                impossible.append((node, self.describe_impure(impure[0])))
-        return impossible
+
+        def find_impure(node: str, given: dict[str, str]) -> str:
+            is_impure = digests[node] not in known and not classes[node].is_pure
+            return next(filter(None, given.values()), node if is_impure else "")
+
+        # Only a lazy node can tell which of its inputs would run.
+        impure = graph.fold(self.prompt, missing, find_impure, lambda n: digests[n] in known or classes[n].is_lazy)
+        return [(node, self.describe_impure(impure[node])) for node in missing if impure[node]]
 
     def describe_impure(self, node: str) -> str:
         kind = self.plan.classes[node]
-        reason = kind.obstacle or Reason.MAY_HAVE_SIDE_EFFECTS()
+        refusal = (self.plan.find_job() or NO_JOB).inputs.get(node)
+        name = graph.describe_node(self.prompt, node)
+        reason = str(refusal or f"{name} {kind.obstacle or Reason.MAY_HAVE_SIDE_EFFECTS()}")
         if kind.may_be_listed:
             reason = Reason.MAY_BE_LISTED(cause=reason, name=self.prompt[node]["class_type"], file=LIST_FILE)
-        return f"{graph.describe_node(self.prompt, node)} {reason}"
+        return reason
 
 
 @dataclasses.dataclass
@@ -161,11 +162,11 @@ class Running:
         return {gpu for gpus in self.members.values() for gpu in gpus}
 
 
-def list_held(plan: Plan, held: Mapping[str, Held]) -> set[str]:
-    """Returns the nodes of a plan whose outputs ComfyUI can send."""
-    entries = ((node, held.get(plan.digests[node])) for node in plan.shareable)
+def list_held(plan: Plan, job: JobPlan, held: Mapping[str, Held]) -> set[str]:
+    """Returns the nodes of a job whose outputs ComfyUI can send."""
+    entries = ((node, held.get(plan.digests[node])) for node in job.shareable)
     sockets = {node: entry.sockets for node, entry in entries if entry is not None}
-    return {node for node, with_data in sockets.items() if with_data is not None and plan.shareable[node] <= with_data}
+    return {node for node, with_data in sockets.items() if with_data is not None and job.shareable[node] <= with_data}
 
 
 def is_check(extra_data: dict[str, Any]) -> bool:

@@ -9,7 +9,7 @@ import dataclasses
 import itertools
 from collections.abc import Mapping
 
-from ...prompts.plan import Cut, Plan
+from ...prompts.plan import NO_JOB, Cut, JobPlan, Plan, WorkerKind
 from ..reasons import Reason
 from . import options
 from .actions import Outbox
@@ -22,7 +22,7 @@ from .placement.origins import Origins
 from .placement.routes import Cause, Engine, Pin
 from .placement.routing import Routing
 from .placement.switch import Switch
-from .queued import Edit, Held, Queued, Running, list_held
+from .queued import Edit, Held, Queued, Running
 from .records import Records
 from .retries import backoffs, failures
 from .retries.backoffs import Attempt, Backoffs, Scope
@@ -165,15 +165,15 @@ class State:
     def find_pin(self, item: Queued) -> pins.Finding:
         finding = self._find_wanted_pin(item)
         pin = finding.pin
-        if pin is None or pin.place == HERE or not item.plan.agent_obstacle:
+        if pin is None or pin.place == HERE or not item.plan.needs_worker:
             return finding
         if pin.engine in (None, Engine.COMFYUI) and self.has_worker(item.plan, pin.place):
             return finding
-        cause = item.plan.agent_obstacle
+        cause = str(item.plan.split)
         return pins.Finding(warning=Reason.ORIGIN_REFUSED(cause=cause) if pin.cause is Cause.ORIGIN else cause)
 
     def _find_wanted_pin(self, item: Queued) -> pins.Finding:
-        if not self.settings.uses_other_gpus or not item.plan.moves:
+        if not self.settings.uses_other_gpus or not item.plan.movable:
             return pins.Finding()
         choice = pins.find_choice(self.settings, item.plan)
         if choice != options.AUTOMATIC or self.is_next_seed(item):
@@ -210,7 +210,8 @@ class State:
         if running is not None and not running.is_delegated and not running.pace.done:  # A disabled branch never runs.
             plan = running.item.plan
             pending = {plan.digests[node] for node in plan.shareable} - running.offered
-            if not pending.isdisjoint(item.plan.digests[node] for node in item.plan.list_costly()):
+            costly = filter(item.plan.takes_model, item.plan.shareable)
+            if not pending.isdisjoint(item.plan.digests[node] for node in costly):
                 return False
         return not self.list_missing_inputs(item)
 
@@ -219,7 +220,7 @@ class State:
     @property
     def follows_gpus(self) -> bool:
         """Whether the tab or a prompt needs the list of GPUs, even without queued work."""
-        return self.settings.uses_other_gpus or bool(self.latest and self.latest.plan.moves)
+        return self.settings.uses_other_gpus or bool(self.latest and self.latest.plan.movable)
 
     @property
     def needs_cluster(self) -> bool:
@@ -238,10 +239,10 @@ class State:
         """Returns whether a worker or a split model could compute a plan on a GPU."""
         return filters.check_backends(self, plan, gpu) is None
 
-    def explain_no_taker(self, plan: Plan) -> str:
-        """Returns a clause if only a worker could compute a plan, and no other GPU has one."""
+    def lacks_taker(self, plan: Plan) -> bool:
+        """Returns whether only a worker could compute a plan, and no other GPU has one."""
         others = self.household.others
-        return plan.agent_obstacle if others and not any(self.has_engine(plan, gpu) for gpu in others) else ""
+        return bool(others) and plan.needs_worker and not any(self.has_worker(plan, gpu) for gpu in others)
 
     def explain_no_worker(self, plan: Plan | None, gpu: str) -> str:
         """Returns a clause on why a GPU has no worker for a plan, or "" if it has one. None is any plan."""
@@ -255,32 +256,21 @@ class State:
     def has_worker(self, plan: Plan | None, gpu: str) -> bool:
         return filters.check_child(self, plan, gpu) is None
 
-    def find_output_plan(self, plan: Plan, gpu: str) -> Plan | None:
-        """Returns the plan of a GPU's job, or None if that job follows the base plan with the user's loaders."""
+    def find_job(self, plan: Plan, gpu: str) -> JobPlan | None:
+        """Returns the nodes that a GPU's worker would run, or None if that worker is refused."""
         listed = self.household.find(gpu)
-        if listed is None or plan.output_plan is None:
-            return None
-        if listed.accepts_guests:  # Without its owner's consent, a guest runs no pack's costly node in either job.
-            has_other_version = gpu in self.versions.of_guests  # Its proofs are about output plans.
-            is_needed = has_other_version or listed.allows_all_nodes or filters.check_guests_samplers(plan, listed)
-            if not is_needed or filters.check_guests_nodes(plan.output_plan, listed):
-                return None
-        return plan.output_plan if self.has_worker(plan, gpu) else None
+        return plan.find_job(listed.worker_kind if listed else WorkerKind.LOCAL)
 
     def cut_job(self, item: Queued, gpu: str, held: Mapping[str, Held]) -> Cut:
-        plan = self.find_output_plan(item.plan, gpu)
-        if plan is None:
-            return item.cut(held)
-        return plan.cut(list_held(plan, held).__contains__, item.unavailable & plan.inputs.keys())
+        return item.cut(self.find_job(item.plan, gpu) or NO_JOB, held)
 
     def cut_jobs_with_inputs(self, item: Queued) -> list[Cut]:
-        """Returns the other GPUs' possible jobs for a prompt whose plans have data that only ComfyUI can compute."""
-        if not item.plan.input_sockets:
+        """Returns the other GPUs' possible jobs for a prompt, if they need data that only ComfyUI can compute."""
+        plan = item.plan
+        if not plan.input_sockets:
             return []
-        gpus = (gpu for gpu in self.household.others if self.has_worker(item.plan, gpu))
-        plans = {gpu: self.find_output_plan(item.plan, gpu) or item.plan for gpu in gpus}
-        cuts = [self.cut_job(item, gpu, self.held) for gpu, plan in plans.items() if plan.inputs]
-        return cuts if plans else [item.cut(self.held)]
+        jobs = [self.find_job(plan, gpu) for gpu in self.household.others if self.has_worker(plan, gpu)]
+        return [item.cut(job, self.held) for job in jobs or [plan.find_job()] if job and job.inputs]
 
     def list_missing_inputs(self, item: Queued) -> list[str]:
         """Returns the nodes that ComfyUI must run before each other GPU could start a prompt."""

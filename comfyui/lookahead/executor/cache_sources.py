@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 from ...prompts import graph
-from ...prompts.plan import Plan
+from ...prompts.plan import NO_JOB, Plan
 from ..driver.planning import files, offers
 
 
@@ -48,14 +48,10 @@ Source = files.Reference | Helper | Computation | OfferedFile | OtherRoute
 
 def list_computations(plan: Plan) -> dict[str, Computation]:
     """Returns the nodes of a plan that compute with a model or may be costly. Loaders and LoRAs are not among them."""
-    found = {}
-    for each in filter(None, (plan, plan.output_plan)):
-        holders = {node for node, _ in each.objects}
-        linked = {node: graph.links(value).values() for node, value in each.child_prompt.items()}
-        users = {node for node, links in linked.items() if not each.objects.isdisjoint(links)}
-        computing = (users - holders) | each.sampled | each.adoptable
-        found.update({node: Computation(each.digests[node]) for node in computing & each.digests.keys()})
-    return found
+    job, split = plan.find_job() or NO_JOB, plan.find_split()
+    holders = {node for node, _ in plan.objects}
+    users = set(filter(plan.takes_model, {*filter(job.runs, job.child_prompt), *(split.nodes if split else ())}))
+    return {node: Computation(plan.digests[node]) for node in (users - holders) | plan.sampled | job.adoptable}
 
 
 class PromptSources:
@@ -74,8 +70,7 @@ class PromptSources:
         for node, value in prompt.items():
             references = files.list_references(value["inputs"].values())
             self._own[node].update(references, [OfferedFile()] if references & missing else [])
-        if plan.output_plan is not None:
-            self.add(plan.output_plan.missing_loaders, [OfferedFile()])
+        self.add((plan.find_job() or NO_JOB).missing_loaders, [OfferedFile()])
         for node, computation in list_computations(plan).items():
             self._own[node].add(computation)
 

@@ -211,7 +211,7 @@ class Hooks:
 
         Returns False if a file cannot be loaded now, so that the prompt must stay in ComfyUI.
         """
-        if not item.plan.moves or not item.plan.targets:
+        if not item.plan.can_move:
             return True
         changes = self._loaded.find_changes({node: item.prompt[node] for node in item.plan.digests})
         if changes.replaced and not changes.unreadable:

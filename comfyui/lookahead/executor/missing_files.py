@@ -45,12 +45,12 @@ def check(
 def _find_reason(running: RunningPrompt, file: str) -> str:
     prompt = running.item.prompt
     plan = running.item.plan
-    obstacles = {node: f"{graph.describe_node(prompt, node)} {clause}" for node, clause in plan.staying.items()}
-    for node, obstacle in obstacles.items():
+    for node, refusal in plan.unreplaced.items():
         if any(graph.read_constant(prompt, node, name) == file for name in prompt[node]["inputs"]):
-            return obstacle
-    if reason := running.fallback_reason or plan.obstacle or next(iter(obstacles.values()), ""):
-        return reason
+            return str(refusal)
+    left_out = split.left_out if (split := plan.find_split()) else plan.refusal
+    if reason := running.fallback_reason or left_out or next(iter(plan.unreplaced.values()), None):
+        return str(reason)
     if plan.mode is not Mode.EXPLICIT:
         return "a node that needs it has to run in ComfyUI"
     if node := find_cluster_node(prompt):

@@ -41,7 +41,7 @@ class OutputAdoption(JobReader):
         super().__init__(dispatcher, data.job, data.results, difference)
         self._adoptable = data.adoptable
         self._tracer = node_tracer
-        self._plan = self._job.own_plan
+        self._plan = self._job.plan
         self._nodes = set(self._job.cut.prompt).difference(self._job.cut.sent) & placement.on_cluster
         self._samplers: dict[absent.SkippedNode, str] = {}  # The name of each adopted one.
         self._stateful: list[absent.SkippedNode] = []  # See results.Result.leaves_state.
@@ -68,7 +68,7 @@ class OutputAdoption(JobReader):
         samplers = [self._samplers[each.node] for each in proxies if each.node in self._samplers]
         if samplers and not self.reason:
             self._give_up(Difference(f"{samplers[0]}, whose objects {type(instance).__name__} needs in ComfyUI"))
-        if self.reason and node in self._plan.loaders:
+        if self.reason and node in self._job.own_plan.samplers:
             late.show(f"computed with ComfyUI's own model: {self.reason}")
         if node in self._plan.samplers:
             while self._stateful:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Set
 from typing import TYPE_CHECKING, Any
 
 from ...forwards.call_cache import Call
+from ...prompts.plan import WorkerKind
 from ..calls import first_steps, keys
 from ..core import events
 from ..core.queued import Outputs, Queued
@@ -41,12 +42,12 @@ class ReferenceRecorder:
 
     def finish(self, computed: Set[str], find_outputs: Callable[[str], Outputs | None]) -> None:
         """Offers the results if all samplers are among computed, the nodes that have run in this prompt."""
-        planned = self._item.plan.output_plan
-        if planned is None or not planned.loaders.keys() <= computed:
+        planned = self._item.plan.find_job(WorkerKind.CONSENTING)
+        if planned is None or not planned.samplers <= computed:
             return
         results = {
             node: version_repeats.describe_own(outputs, self._first_steps.get(node))
-            for node in planned.for_guest.adoptable
+            for node in planned.adoptable
             if (outputs := find_outputs(node)) is not None
         }
         self._dispatcher.post(events.ReferenceMade(self._item, results))

@@ -53,8 +53,7 @@ class FirstRun:
         self._results: dict[str, Any] = {}  # Of get_output_data, by node.
 
     async def record(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
-        """Runs a node. It leaves tensors to ComfyUI's cache, which must be able to evict them.
-"""
+        """Runs a node. It leaves tensors to ComfyUI's cache, which must be able to evict them."""
         result = await call(instance, inputs)
         self._called.add(node)
         returned, _, expands, is_pending = result
@@ -128,7 +127,7 @@ class FirstRun:
     def _is_repeatable(self, node: str) -> bool:
         plan = self._item.plan
         kind = plan.classes.get(node)
-        return kind is not None and not kind.is_output and (kind.is_pure or node in plan.moves)
+        return kind is not None and not kind.is_output and (kind.is_pure or node in plan.movable)
 
     def _name(self, node: str) -> str:
         """The id of a node of an expansion begins with its parent's."""
@@ -140,8 +139,8 @@ class FirstRun:
 def list_builders(plan: Plan, prompt: graph.Prompt) -> set[str]:
     """Returns the replaceable loaders, and the nodes that make a model from theirs. Their outputs differ by route."""
     holders = {node for node, _ in plan.objects}
-    builders = set(plan.moves)
-    for node in plan.digests if plan.moves else ():  # Each node follows its ancestors.
+    builders = set(plan.movable)
+    for node in plan.digests if plan.movable else ():  # Each node follows its ancestors.
         if node in holders and takes_model(plan, prompt[node], builders):
             builders.add(node)
     return builders

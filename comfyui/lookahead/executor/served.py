@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from ...lru import LRU
 from ...prompts.graph import Link, Prompt, ancestors, describe_node, links
-from ...prompts.plan import CHAINING_CLASSES, Plan, is_chained
+from ...prompts.plan import CHAINING_CLASSES, Plan, WorkerKind, is_chained
 
 MAX_KEYS = 1024
 
@@ -46,11 +46,11 @@ class Served:
         )
         self._renamed = set()
         self._independent = None
-        if plan is not None and plan.missing_files and plan.output_plan is not None:
+        if plan is not None and plan.missing_files and (job := plan.find_job(WorkerKind.CONSENTING) or plan.find_job()):
             self._independent = set()
             for node, value in used.items():
                 sources = (source for source, _ in links(value).values())
-                if node not in plan.output_plan.for_guest.adoptable and self._independent.issuperset(sources):
+                if node not in job.adoptable and self._independent.issuperset(sources):
                     self._independent.add(node)
 
     def choose_key(self, node: str, key: Any) -> Any:

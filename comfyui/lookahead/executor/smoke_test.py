@@ -31,7 +31,7 @@ import torch
 from ...gain.queues import Queues
 from ...host import interrupt, versions
 from ...prompts import planner
-from ...prompts.plan import Mode
+from ...prompts.plan import NO_JOB, Mode, WorkerKind
 from ..core import actions
 from ..core.options import Imports, Permissions
 from ..core.placement.routes import Route
@@ -266,7 +266,9 @@ class _TestTurn(Turn):
         item = Queued(call.id, 0, call.prompt, plan, call.extra_data, call.outputs)
         running = RunningPrompt(item, Queues(dispatcher.clock).begin(call.id, call.prompt, call.outputs))
         super().__init__(dispatcher, Substituter(), tracer.call_keys, tracer, running, call.executor.caches.outputs)
-        job = dataclasses.replace(data.job, item=item, cut=item.cut({}), has_output_plan=True)
+        job = dataclasses.replace(
+            data.job, item=item, cut=item.cut(plan.find_job() or NO_JOB, {}), worker_kind=WorkerKind.LOCAL
+        )
         self.received: torch.Tensor | None = None  # By the last node.
         self.has_seen_progress = False
         self._data = dataclasses.replace(data, job=job)

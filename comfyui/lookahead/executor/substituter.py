@@ -28,9 +28,8 @@ class Substituter:
         self._keys: dict[str, list[Any]] = {}
         self._workflows: dict[frozenset[str], list[Any]] = {}  # by Plan.files: the keys of _list_model_nodes
 
-    def substitute(self, item: Queued, plan: Plan, placement: Placement) -> Substitution:
-        """plan is that of the prompt's job, if it has one."""
-        return substitution.substitute(item.prompt, plan, placement, self._cached, self._generation)
+    def substitute(self, item: Queued, placement: Placement) -> Substitution:
+        return substitution.substitute(item.prompt, item.plan, placement, self._cached, self._generation)
 
     def forget_outputs(self) -> None:
         """Is called after some outputs were evicted. The keys of the remaining ones must keep their meaning."""
@@ -48,7 +47,7 @@ class Substituter:
         kept_files has the Plan.files of other workflows, whose models ComfyUI's cache would otherwise evict.
         """
         self.served.begin(item.prompt, item.outputs, item.plan)
-        if item.plan.files != self._files or not item.plan.moves:
+        if item.plan.files != self._files or not item.plan.movable:
             self._files = item.plan.files
             self._keys = {}
         used = found.placement.gpu if found else None
@@ -73,7 +72,7 @@ class Substituter:
             self._generation += 1
             self._keys = {}
             return
-        if plan.moves:
+        if plan.movable:
             kept = {name for node in _list_model_nodes(plan) for name in (node, names[node]) if name}
             self._workflows[plan.files] = [cache.cache_key_set.get_data_key(name) for name in kept]
         if found is not None and found.placement.gpu:
@@ -88,8 +87,8 @@ def _list_model_nodes(plan: Plan) -> set[str]:
     Other nodes may give another result when ComfyUI runs them again, or may hold a whole video.
     """
     with_models = {node for node, _ in plan.objects}
-    listed = set(plan.moves)
-    for node, value in plan.child_prompt.items():  # Each node follows its ancestors.
+    listed = set(plan.movable)
+    for node, value in plan.prompt.items():  # Each node follows its ancestors.
         sources = {source for source, _ in links(value).values()}
         if node in with_models and plan.classes[node].is_pure and sources and sources <= listed:
             listed.add(node)

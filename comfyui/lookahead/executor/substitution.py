@@ -45,12 +45,14 @@ def substitute(
     A node that is not on the cluster gets its inputs from copies of the nodes with ComfyUI's loaders.
     """
     nodes = dict(prompt)
-    replacements = {} if placement.keeps_loaders else plan.moves
+    split = None if placement.keeps_loaders else plan.find_split()
+    replacements = split.moves if split else {}
+    remote_loaders = split.remote_loaders if split else frozenset()
     if placement.sharing.keeps_parts:
         replacements = {node: move for node, move in replacements.items() if not move.loads_part}
     computing = placement.adoptable - plan.sampled
     if placement.keeps_loaders and placement.is_forced:
-        computing = computing.union(plan.loaders)
+        computing = computing.union(plan.samplers)
     holders = {source for source, _ in plan.objects}
     copied: Prompt = {}
     moved: set[str] = set()
@@ -58,7 +60,7 @@ def substitute(
     separate: set[str] = set()
     for node in plan.digests:
         sources = {name: link for name, link in links(prompt[node]).items() if link[0] in derived}
-        is_on_cluster = node in placement.on_cluster or node in plan.remote_loaders
+        is_on_cluster = node in placement.on_cluster or node in remote_loaders
         if not sources and not (is_on_cluster and (node in replacements or node in computing)):
             continue
         if placement.keeps_loaders and not is_on_cluster and not placement.is_forced:
@@ -85,7 +87,9 @@ def substitute(
             moved.add(node)
         if node not in plan.sampled or placement.is_forced or node in moved and node in holders:
             separate.add(node)
-        if not placement.keeps_loaders and local.keys() == sources.keys() and _may_run_twice(plan, node, cached):
+        # ComfyUI lacks a remote loader's file, so all nodes use the cluster's model.
+        has_own_form = not placement.keeps_loaders and node not in remote_loaders and local.keys() == sources.keys()
+        if has_own_form and _may_run_twice(plan, node, cached):
             copied[_name_copy(node)] = graph.with_inputs(prompt[node], local)
     if plan.mode is Mode.SHARED:  # ComfyUI may drop the models that no node uses
         copied = {node: copied[node] for node in ancestors({**nodes, **copied}, plan.digests) if node in copied}
@@ -110,6 +114,4 @@ def _may_run_twice(plan: Plan, node: str, cached: Collection[str]) -> bool:
     """Other nodes may use an unknown node's copy only if ComfyUI has that copy's outputs already."""
     kind = plan.classes[node]
     is_cached = not kind.may_change and plan.digests[node] in cached
-    if node in plan.remote_loaders:  # ComfyUI lacks its file, so all nodes use the cluster's model.
-        return False
-    return node not in plan.sampled and (kind.is_pure or is_cached or node in plan.moves)
+    return node not in plan.sampled and (kind.is_pure or is_cached or node in plan.movable)

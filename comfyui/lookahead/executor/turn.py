@@ -23,7 +23,7 @@ from ...errors import ClusterError
 from ...forwards import call_cache
 from ...gain import wording
 from ...prompts import graph
-from ...prompts.plan import INPUT_NODE, Mode, Plan
+from ...prompts.plan import NO_JOB, Mode
 from ..calls.keys import Keys
 from ..core import actions, events
 from ..core.actions import Placement
@@ -136,11 +136,10 @@ class Turn(progress.ProgressHandler):
         else:
             data = None
         if placement is not None:
-            plan = self._plan if data is None else data.job.own_plan
-            self._substitution = self._substituter.substitute(self._item, plan, placement)
+            self._substitution = self._substituter.substitute(self._item, placement)
             self._can_return = not placement.keeps_loaders and not route.is_required and self._earlier is None
             self._video_cause = route.cause if placement.engine is Engine.VIDEO and not route.is_needed else None
-        elif self._plan.moves:
+        elif self._plan.movable:
             is_automatic = self._dispatcher.query(lambda state: situations.is_automatic(state, self._item))
             self._counter = counting.Counter() if is_automatic else None
         prompt = self._substituter.make_prompt(self._item, self._substitution, placed.kept_files)
@@ -197,7 +196,8 @@ class Turn(progress.ProgressHandler):
         if file is None or not plan.needs_guest and self._adoption is None:
             return ""
         if self._adoption is not None:
-            return self._adoption.reason or plan.obstacle or "a node that needs it has to run in ComfyUI"
+            left_out = (plan.find_job() or NO_JOB).left_out
+            return self._adoption.reason or str(left_out or "a node that needs it has to run in ComfyUI")
         return self._dispatcher.query(lambda state: explanations.explain_unused_pcs(state, plan, file.pcs))
 
     def _describe_difference(self) -> str:
@@ -245,7 +245,7 @@ class Turn(progress.ProgressHandler):
         run_on = self._item.run_on
         job = self._await_decision(events.TurnReached())
         data = self._dispatcher.effects.jobs.get(job.id) if job and not run_on else None
-        can_move = self._plan.moves and self._plan.targets and not must_stay
+        can_move = self._plan.can_move and not must_stay
         needs_household = can_move and (run_on or self._plan.mode is Mode.SHARED)
         household = _ask(self._dispatcher.read_household) if needs_household else None
         if household is not None and (chosen := household.resolve(run_on)):
@@ -264,9 +264,10 @@ class Turn(progress.ProgressHandler):
 
     def _has_ram_for_models(self) -> bool:
         plan = self._plan
-        if not plan.moves or self._substituter.has_models(plan):
+        if not plan.movable or self._substituter.has_models(plan):
             return True
-        return not memory.find_model_ram_shortage(files.measure_models(*plan.users_loaders.values()))
+        loaders = (plan.prompt[node] for node in plan.movable if node in plan.prompt)
+        return not memory.find_model_ram_shortage(files.measure_models(*loaders))
 
     def begin(self) -> None:
         """Is called when ComfyUI has made its progress registry, and has computed the keys of its cache."""
@@ -310,9 +311,10 @@ class Turn(progress.ProgressHandler):
                 return outputs, {}, False, False
             self._computed.add(node)
             result = await self._compute_or_stop(node, call, instance, inputs)
-        if self._plan.moves and node in self._plan.loaders and node not in self._running.first_run.reused:
+        if self._plan.movable and node in self._plan.loaders and node not in self._running.first_run.reused:
             with logging_errors():
-                if self._plan.has_unknown_work and self._stepped_node != node and not self._running.gpu:
+                job = self._plan.find_job() or NO_JOB
+                if job.has_unknown_work and self._stepped_node != node and not self._running.gpu:
                     self._dispatcher.post(events.StepMade(node, 1, 1))  # It has no progress bar.
                 self._dispatcher.post(self._describe_sampling(node))
                 if self._plan.is_video and (note := self._running.times.describe_run(node).kernel_note):
@@ -412,11 +414,7 @@ class Turn(progress.ProgressHandler):
         if not is_full or not uses_model or self._running.route.is_required:
             return False
         obstacle = Reason.HAS_RESTARTED() if earlier else first_run.find_obstacle()
-        question = functools.partial(
-            events.MemoryExhausted,
-            obstacle or self._explain_staying(node, self._plan, self._plan.output_plan),
-            agent_obstacle=self._plan.agent_obstacle or self._explain_staying(node, self._plan),
-        )
+        question = functools.partial(events.MemoryExhausted, obstacle, node=node)
         reply = self._dispatcher.await_route(question)
         if isinstance(reply, actions.RouteChosen):
             self._running.restart = Restart(reply.route, str(error))
@@ -424,18 +422,12 @@ class Turn(progress.ProgressHandler):
             raise comfy.model_management.OOM_EXCEPTION(f"{error}\n\ndistorch: {reply.text}") from error
         return self.wants_restart
 
-    def _explain_staying(self, node: str, *plans: Plan | None) -> str:
-        """Returns a clause if none of some plans lets another GPU compute a node, or ""."""
-        found = (plan.child_prompt[node] for plan in plans if plan is not None and node in plan.child_prompt)
-        can_move = any(value["class_type"] != INPUT_NODE for value in found)
-        return "" if can_move else Reason.RUNS_ONLY_HERE(node=graph.describe_node(self._item.prompt, node))
-
     async def _compute(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
         first_run = self._running.first_run
         if self._earlier is not None:  # An adopted result goes first, because the job's later nodes have used it.
             call = functools.partial(first_run.reuse, node, self._earlier.cause, call)
         call = functools.partial(self._adopt_or_call, node, call)
-        if self._earlier is None and self._plan.moves:
+        if self._earlier is None and self._plan.movable:
             call = functools.partial(first_run.record, node, call)
         counted = self._counter.counting() if self._counter else contextlib.nullcontext()
         with call_cache.handling(self._find_handler(node)), counted:
@@ -485,7 +477,7 @@ class Turn(progress.ProgressHandler):
     def _offer_outputs(self) -> None:
         """Gives the dispatcher the data that has been computed so far. A queued prompt may have the same nodes."""
         found = {}
-        for node in {*self._plan.shareable, *(self._plan.output_plan or self._plan).shareable}:
+        for node in self._plan.shareable:
             digest = self._plan.digests[node]
             entry = self._cache.get_local(node) if self._plan.mode is Mode.SHARED else None
             outputs = self._find_local(node) if entry is None else entry.outputs
@@ -540,7 +532,7 @@ class Turn(progress.ProgressHandler):
         kind = item.plan.classes[node]
         uses_model = not item.plan.objects.isdisjoint(graph.links(value).values())
         if (uses_model or node in item.plan.input_sockets) and not kind.may_change and not kind.is_output:
-            is_shareable = node in item.plan.shareable or node in item.plan.input_sockets
+            is_shareable = node in item.plan.shareable
             sockets = local.find_data_sockets(outputs) if is_shareable else None
             self._hold(item, node, Held(outputs, sockets, inputs, files.stamp(value)))
 

@@ -60,8 +60,8 @@ def _describe_next(state: State, item: Queued) -> dict[str, Any] | None:
     plan = item.plan
     if item.run_on or plan.mode is Mode.EXPLICIT and plan.loaders:  # Such a prompt says itself where it runs.
         return None
-    if not plan.moves:
-        route = Route(HERE, plan.obstacle or Reason.NO_LOADER())
+    if not plan.movable:
+        route = Route(HERE, str(plan.refusal or Reason.NO_LOADER()))
     else:
         route = routes.choose_route(situations.describe(state, item))
     job = state.jobs.get(plan.key)

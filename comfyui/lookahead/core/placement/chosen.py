@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from ....prompts.graph import Link
+from ....prompts.plan import NO_JOB
 from ...reasons import Reason
 from .. import events
 from ..actions import Choice, Decision
@@ -59,8 +60,8 @@ def decide_job(state: State, running: Running, purpose: Purpose, returned: Link 
     if job is not None and job.purpose is Purpose.CHOSEN:
         is_usable = job.is_done or job.phase is Phase.SAMPLING and not returned
         return Decision(Choice.USE_JOB if is_usable else Choice.WAIT, f"you chose {gpu}", job)
-    job_plan = state.find_output_plan(plan, gpu) or plan
-    missing = sorted(job_plan.inputs.keys() - list_held(job_plan, state.held))
+    job_plan = state.find_job(plan, gpu) or NO_JOB
+    missing = sorted(job_plan.inputs.keys() - list_held(plan, job_plan, state.held))
     if missing and not running.has_computed_inputs:
         running.has_computed_inputs = True
         return Decision(Choice.COMPUTE_INPUTS, Reason.NEEDS_LOCAL_DATA(), inputs=tuple(missing))
@@ -94,12 +95,12 @@ def explain_lost_job(state: State, running: Running, gpu: str) -> str:
 def returns_to_comfyui(running: Running) -> bool:
     """Returns whether ComfyUI, instead of a split model, computes a routed prompt whose job cannot start."""
     is_optional = running.route.cause is not Cause.CHOICE and stalls.can_fall_back(running)
-    return is_optional or bool(running.item.plan.agent_obstacle or running.restart_obstacle)
+    return is_optional or running.item.plan.needs_worker or bool(running.restart_obstacle)
 
 
 def _leave_worker(state: State, running: Running, purpose: Purpose, obstacle: str) -> None:
     running.chosen_obstacle = obstacle  # The GPU changes its owner at the next update.
-    if not (running.item.plan.agent_obstacle if purpose is Purpose.CHOSEN else returns_to_comfyui(running)):
+    if not (running.item.plan.needs_worker if purpose is Purpose.CHOSEN else returns_to_comfyui(running)):
         state.notes.report(Reason.AGENT_COMPUTES(cause=obstacle))
 
 

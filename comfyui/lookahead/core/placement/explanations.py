@@ -82,7 +82,7 @@ def _explain_choice(state: State, plan: Plan) -> str:
         return Reason.THIS_GPU_ONLY()
     if plan.mode is Mode.SHARED:
         return Reason.ALL_SHARE_IMAGES()
-    return state.explain_no_taker(plan) or filters.check_workers(state, plan) or ""
+    return str(plan.split) if state.lacks_taker(plan) else filters.check_workers(state, plan) or ""
 
 
 def find_idle_reason(state: State, plan: Plan) -> str:

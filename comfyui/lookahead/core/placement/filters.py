@@ -12,7 +12,8 @@ from __future__ import annotations
 import dataclasses
 from typing import TYPE_CHECKING
 
-from ....prompts.plan import Mode, Plan
+from ....prompts.plan import JobPlan, Mode, Plan, SplitPlan, WorkerKind
+from ....prompts.refusals import Refusal
 from ...reasons import Clause, Reason
 from ..queued import Queued
 from ..retries import backoffs
@@ -28,59 +29,26 @@ if TYPE_CHECKING:
 # The following functions state which workflows each backend accepts.
 
 
-def _check_users_loaders(plan: Plan) -> Clause | None:
-    """Filters a job that follows the base plan with the user's loaders."""
-    if plan.mode is not Mode.OTHER_PCS:
-        return Reason.EXPLICIT_LOADER() if plan.mode is Mode.EXPLICIT else Reason.ALL_SHARE_IMAGES()
-    for name, pcs in plan.remote_files.items():
-        return Reason.REMOTE_FILE(name=name, pcs=" and ".join(pcs))
-    return Reason.REFUSED_BY_CHILD(obstacle_for_child=plan.direct_obstacle) if plan.direct_obstacle else None
+def _check_job(plan: Plan, gpu: GPU) -> Clause | None:
+    pc = gpu.node if gpu.accepts_guests else ""
+    for file in plan.missing_files:
+        if pc not in file.pcs:
+            return Reason.REMOTE_FILE(name=file.name, pcs=" and ".join(file.pcs))
+    job = plan.jobs[gpu.worker_kind]
+    return Reason.REFUSED(refusal=job) if isinstance(job, Refusal) else None
 
 
-def _check_local_child(plan: Plan) -> Clause | None:
-    if plan.missing_files:
-        return _check_files(plan, "")
-    return None if plan.output_plan is not None else _check_users_loaders(plan)
-
-
-def _check_guest(plan: Plan, gpu: GPU) -> Clause | None:
-    if plan.missing_files and plan.output_plan is not None:
-        return _check_files(plan, gpu.node) or check_guests_nodes(plan.output_plan, gpu)
-    has_outputs = plan.output_plan is not None and not check_guests_nodes(plan.output_plan, gpu)
-    return None if has_outputs else check_guests_samplers(plan, gpu)
-
-
-def _check_files(plan: Plan, pc: str) -> Clause | None:
-    absent = (file for file in plan.missing_files if pc not in file.pcs)
-    return next((Reason.REMOTE_FILE(name=file.name, pcs=" and ".join(file.pcs)) for file in absent), None)
-
-
-def check_guests_samplers(plan: Plan, gpu: GPU) -> Clause | None:
-    return _check_users_loaders(plan) or check_guests_nodes(plan, gpu)
-
-
-def check_guests_nodes(plan: Plan, gpu: GPU) -> Clause | None:
-    if plan.guest_obstacle:
-        return Reason.REFUSED_BY_GUEST(obstacle_for_guest=plan.guest_obstacle)
-    if gpu.allows_all_nodes:
-        return None
-    if plan.consent_node:
-        return Reason.NO_CONSENT(node=plan.consent_node)
-    return Reason.UNCONFINED_GUEST(node=plan.unlisted_node) if plan.unlisted_node and not gpu.confines_guests else None
-
-
-def _check_agent(plan: Plan) -> Clause | None:
-    return Reason.REFUSED_BY_AGENT(obstacle_for_agent=plan.agent_obstacle) if plan.agent_obstacle else None
+def check_split(plan: Plan) -> Clause | None:
+    return Reason.REFUSED(refusal=plan.split) if isinstance(plan.split, Refusal) else None
 
 
 def check_workflow(state: State, plan: Plan) -> Clause | None:
     """Filters a workflow that no backend of any GPU accepts."""
     if plan.mode is Mode.EXPLICIT and plan.loaders:
         return Reason.EXPLICIT_LOADER()
-    if not plan.targets and not plan.obstacle:
-        return Reason.NO_LOADER()
-    obstacle = state.explain_no_taker(plan) if plan.targets else plan.obstacle
-    return Reason.REFUSED_BY_ALL(obstacle_for_all=obstacle) if obstacle else None
+    if not plan.can_move:
+        return Reason.REFUSED(refusal=plan.refusal) if plan.refusal else Reason.NO_LOADER()
+    return check_split(plan) if state.lacks_taker(plan) else None
 
 
 # The following functions apply the user's choices.
@@ -144,10 +112,8 @@ def _check_capability(state: State, plan: Plan | None, gpu: str) -> Clause | Non
         return Reason.SAMPLING_AHEAD_OFF()
     if not state.settings.allows_direct_jobs:
         return Reason.DIRECT_JOBS_OFF()
-    if plan is not None:
-        rejection = _check_guest(plan, listed) if listed.accepts_guests else _check_local_child(plan)
-        if rejection:
-            return rejection
+    if plan is not None and (rejection := _check_job(plan, listed)):
+        return rejection
     failure = state.explain_direct_backoff(plan, gpu)
     return Reason.FAILED_DIRECT_JOBS(failure=failure) if failure else None
 
@@ -160,14 +126,14 @@ def _check_version(state: State, plan: Plan, name: str) -> Clause | None:
         return None
     if version.has_proven(plan.version_key, gpu.rounds_like_own):
         return None
-    can_prove = plan.version_key and plan.output_plan is not None and not check_guests_nodes(plan.output_plan, gpu)
+    can_prove = plan.version_key and plan.jobs[gpu.worker_kind] is plan.jobs[WorkerKind.CONSENTING]
     return Reason.UNPROVEN_VERSION(version=version.number) if can_prove else None
 
 
 def check_backends(state: State, plan: Plan, place: str) -> Clause | None:
     """Filters a place where neither a split model nor a worker can compute a workflow."""
     is_claimed = (listed := state.household.find(place)) is not None and listed.is_claimed
-    rejection = _check_agent(plan) or (Reason.SHARED_WITH_COMFYUI(place=place) if is_claimed else None)
+    rejection = check_split(plan) or (Reason.SHARED_WITH_COMFYUI(place=place) if is_claimed else None)
     return rejection if rejection and check_child(state, plan, place) else None
 
 
@@ -183,14 +149,14 @@ def _check_failures(state: State, plan: Plan, gpu: str) -> Clause | None:
 
 def check_partner(state: State, plan: Plan, gpu: str) -> Clause | None:
     """Filters the GPUs that could share ComfyUI's steps. Only the key of a whole sampling proves equal models."""
-    rejection = check_gpu(state, plan, gpu) or _check_users_loaders(plan)
-    if not rejection and gpu in state.versions.of_guests:  # That key covers ComfyUI's version.
-        return Reason.OTHER_VERSION()
-    if rejection or not state.find_output_plan(plan, gpu):
+    if rejection := check_gpu(state, plan, gpu):
         return rejection
-    listed = state.household.find(gpu)
-    is_refused = listed is not None and listed.accepts_guests and check_guests_nodes(plan, listed)
-    return Reason.NEEDS_NODE_OUTPUTS() if plan.has_unknown_work or is_refused else None
+    for name, pcs in plan.remote_files.items():
+        return Reason.REMOTE_FILE(name=name, pcs=" and ".join(pcs))
+    if gpu in state.versions.of_guests:  # That key covers ComfyUI's version.
+        return Reason.OTHER_VERSION()
+    job = state.find_job(plan, gpu)
+    return Reason.NEEDS_NODE_OUTPUTS() if job is None or job.has_unknown_work else None
 
 
 def check_new_partner(state: State, plan: Plan, gpu: str, option: Option) -> Clause | None:
@@ -234,8 +200,9 @@ def check_move(state: State, plan: Plan, place: str, engine: Engine) -> Clause |
     shared = dataclasses.replace(plan, mode=Mode.SHARED)
     if state.switch.has_returned(plan) or place == TOGETHER and state.switch.has_returned(shared):
         return Reason.WAS_SLOWER()
-    if plan.obstacle:
-        return Reason.PARTIAL(obstacle=plan.obstacle)
+    job = state.find_job(plan, place) if engine is Engine.COMFYUI else None
+    if rejection := _check_all_samplers(plan, job):
+        return rejection
     if failure := state.backoffs.explain(backoffs.identify_route(plan, place)):
         return Reason.FAILED_ROUTE(place=name_place(place), failure=failure)
     if state.is_paused(plan):
@@ -246,8 +213,17 @@ def check_move(state: State, plan: Plan, place: str, engine: Engine) -> Clause |
         return _check_video_group(state, plan, engine)
     if engine is not Engine.COMFYUI:  # The kernels and formulas of agents are not ComfyUI's.
         return Reason.ONLY_AGENT(place=name_place(place), cause=explain_agent(state, plan, place))
-    inputs = (state.find_output_plan(plan, place) or plan).inputs
+    inputs = job.inputs if job else ()
     return None if all(plan.classes[node].is_pure for node in inputs) else Reason.NEEDS_LOCAL_DATA()
+
+
+def _check_all_samplers(plan: Plan, job: JobPlan | None) -> Clause | None:
+    """Filters a job, or else the split model, if it leaves a sampler to ComfyUI."""
+    if job is not None:
+        refusal = None if job.samplers == plan.samplers else job.left_out
+    else:
+        refusal = plan.split.left_out if isinstance(plan.split, SplitPlan) else plan.refusal
+    return Reason.REFUSED(refusal=refusal) if refusal else None
 
 
 def _check_video_group(state: State, plan: Plan, engine: Engine) -> Clause | None:

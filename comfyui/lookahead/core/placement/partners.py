@@ -11,7 +11,7 @@ from __future__ import annotations
 import dataclasses
 
 from ....prompts import graph
-from ....prompts.plan import INPUT_NODE, Cut, Plan, make_stand_in
+from ....prompts.plan import INPUT_NODE, NO_JOB, Cut, JobPlan, make_stand_in
 from ...reasons import Reason
 from .. import events
 from ..actions import Choice, Decision
@@ -143,8 +143,10 @@ def _start_job(state: State, running: Running, sampler: str, partner: Partner) -
             ownership.update(state)
             state.outbox.tick_soon()
     elif child.is_idle:
-        cut = _cut(running.item.plan, sampler, list_held(running.item.plan, state.held))
-        if cut.missing:
+        planned = state.find_job(running.item.plan, gpu) or NO_JOB
+        held = list_held(running.item.plan, planned, state.held)
+        cut = _cut(planned, sampler, held) if planned.runs(sampler) else None
+        if cut is None or cut.missing:
             _drop_out(state, running, gpu, Reason.NEEDS_LOCAL_DATA())
             return
         running.chosen_gpu = ""
@@ -156,7 +158,7 @@ def _start_job(state: State, running: Running, sampler: str, partner: Partner) -
             jobs.drop(state, job, "the running prompt needs its GPU")
 
 
-def _cut(plan: Plan, sampler: str, held: set[str]) -> Cut:
+def _cut(plan: JobPlan, sampler: str, held: set[str]) -> Cut:
     """Returns the job that builds one sampler's model, and gets all data from ComfyUI.
 
     The other loaders do not run. They keep their models in the child's cache.

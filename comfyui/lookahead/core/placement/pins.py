@@ -31,8 +31,8 @@ class Finding(NamedTuple):
 
 def name_model(plan: Plan) -> str:
     """Returns the file of a plan's first diffusion model, which names it in Settings.model_routes."""
-    loaders = (node for listed in plan.loaders.values() for node in sorted(listed) if node in plan.moves)
-    return next((plan.moves[node].name for node in loaders), "")
+    loaders = (node for listed in plan.loaders.values() for node in sorted(listed) if node in plan.movable)
+    return next((plan.movable[node].name for node in loaders), "")
 
 
 def find_choice(settings: Settings, plan: Plan) -> str:

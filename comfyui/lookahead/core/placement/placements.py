@@ -6,9 +6,8 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable
 
-from ....prompts.plan import INPUT_NODE, Mode, Plan
+from ....prompts.plan import Mode, Plan
 from ....prompts.sharing import Sharing
 from ...reasons import Reason
 from .. import events
@@ -24,12 +23,12 @@ from .routes import Engine
 
 def decide(state: State, running: Running, event: events.PlacementAsked) -> None:
     plan = running.item.plan
-    if running.item.run_on and not plan.targets and plan.obstacle:
-        _report_staying(state, running, plan.obstacle)
-    can_move = plan.moves and plan.targets and not event.must_stay and not running.has_given_up_gpu
+    if running.item.run_on and plan.refusal:
+        _report_staying(state, running, str(plan.refusal))
+    can_move = plan.can_move and not event.must_stay and not running.has_given_up_gpu
     placement = _choose(state, running, event.job, event.household or Household()) if can_move else None
-    if placement is not None and plan.agent_obstacle and not placement.keeps_loaders:
-        _report_staying(state, running, state.explain_direct_backoff(plan, placement.gpu) or plan.agent_obstacle)
+    if placement is not None and plan.needs_worker and not placement.keeps_loaders:
+        _report_staying(state, running, state.explain_direct_backoff(plan, placement.gpu) or str(plan.split))
         placement = None
     if placement is not None and running.restart_obstacle and not placement.keeps_loaders:
         route_events.give_up(state, running, running.restart_obstacle)
@@ -46,7 +45,7 @@ def _choose_kept_files(state: State, plan: Plan, event: events.PlacementAsked) -
     cache, a served prompt would evict the one that ComfyUI's own GPU needs next. A changed model must not stay, because
     ComfyUI alone would load it again.
     """
-    if not plan.moves or not state.household.others or event.has_changed_model or not event.has_ram:
+    if not plan.movable or not state.household.others or event.has_changed_model or not event.has_ram:
         return frozenset()
     upcoming = state.window[: 1 + len(state.household.others)]
     return frozenset(item.plan.files for item in upcoming if item.plan.mode is Mode.OTHER_PCS) - {plan.files}
@@ -92,13 +91,10 @@ def _place_together(state: State, plan: Plan, engine: Engine, household: Househo
 def place_on_agent(plan: Plan, gpu: str, household: Household) -> Placement:
     """Returns the placement of a split model. An empty gpu stands for all GPUs together."""
     excludes = household.list_excludes(gpu) if gpu else household.shared_excludes
-    return Placement(gpu, excludes, _leave_out_inputs(plan, plan.child_prompt))
+    split = plan.find_split()
+    return Placement(gpu, excludes, split.nodes if split else frozenset())
 
 
 def _place_job(job: Job) -> Placement:
-    nodes = _leave_out_inputs(job.own_plan, job.list_nodes())
+    nodes = frozenset(filter(job.own_plan.runs, job.list_nodes()))
     return Placement(job.gpu, (), nodes, keeps_loaders=True)
-
-
-def _leave_out_inputs(plan: Plan, nodes: Iterable[str]) -> frozenset[str]:
-    return frozenset(node for node in nodes if plan.child_prompt[node]["class_type"] != INPUT_NODE)

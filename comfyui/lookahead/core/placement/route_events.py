@@ -8,6 +8,7 @@ from __future__ import annotations
 import dataclasses
 import math
 
+from ....prompts import graph
 from ....prompts.plan import Mode, Plan
 from ...reasons import Reason
 from .. import events, options
@@ -100,11 +101,7 @@ def choose_after_exhaustion(state: State, running: Running, event: events.Memory
     route = routes.choose_route(dataclasses.replace(situation, pin=None, is_required=bool(situation.awaited)))
     if route.place == TOGETHER:  # Engine.VIDEO would leave the encoders and decoders to ComfyUI's full GPU.
         route = dataclasses.replace(route, engine=Engine.AGENT)
-    if route.engine is Engine.AGENT:
-        obstacle = event.obstacle or event.agent_obstacle or explain_untried(state, plan)
-    else:  # Without an output plan, a job has the same nodes as a split model.
-        has_same_nodes = not plan.agent_obstacle and state.find_output_plan(plan, route.place) is None
-        obstacle = event.obstacle or (event.agent_obstacle if has_same_nodes else "")
+    obstacle = event.obstacle or _explain_staying(state, plan, route, event.node)
     if route.place == HERE:
         advice = route_times.find_estimates(state, subject).advice
         state.outbox.add(Refusal(Reason.NO_OTHER_ROUTE(advice=advice).strip()))
@@ -112,6 +109,18 @@ def choose_after_exhaustion(state: State, running: Running, event: events.Memory
         state.outbox.add(Refusal(Reason.CANNOT_RESTART(cause=obstacle, place=routes.name_place(route.place))))
     else:
         state.outbox.add(RouteChosen(dataclasses.replace(route, is_required=True)))
+
+
+def _explain_staying(state: State, plan: Plan, route: Route, node: str) -> str:
+    """Returns a clause if a route cannot take a prompt's node from ComfyUI, or ""."""
+    split, job = plan.find_split(), state.find_job(plan, route.place)
+    is_split = route.engine is Engine.AGENT
+    if is_split and split is None:
+        return str(plan.split)
+    moves_node = node in split.nodes if is_split and split else job is not None and job.runs(node)
+    if node and not moves_node:
+        return Reason.RUNS_ONLY_HERE(node=graph.describe_node(plan.prompt, node))
+    return explain_untried(state, plan) if is_split else ""
 
 
 def explain_untried(state: State, plan: Plan) -> str:

@@ -26,12 +26,12 @@ from .routes import MIN_SHARED_SPEEDUP, Cause, Engine, Option, Pin, Sharing, Sit
 
 def is_automatic(state: State, item: Queued) -> bool:
     """Returns whether a prompt follows the menu. It does not if the switch is off, or if it says where it runs."""
-    return state.settings.uses_other_gpus and bool(item.plan.moves) and not item.run_on
+    return state.settings.uses_other_gpus and bool(item.plan.movable) and not item.run_on
 
 
 def find_subject(state: State, item: Queued) -> Subject | None:
     """Returns the estimates that a prompt's route needs, or None."""
-    if not is_automatic(state, item) or not item.plan.targets:
+    if not is_automatic(state, item) or not item.plan.can_move:
         return None
     plan = route_times.unshare(item.plan)
     if not state.household.others and state.origins.find_current(plan).key == HERE:
@@ -50,7 +50,7 @@ def describe(state: State, item: Queued, waiting: int = 0, is_at_turn: bool = Fa
     need = _find_need(state, plan, estimates)
     by_place = _list_options(state, item, estimates, pin, bool(need), is_at_turn)
     if obstacle := filters.check_workflow(state, plan):
-        if not plan.targets:
+        if not plan.can_move:
             warning = obstacle if pin and pin.place != HERE else ""
         return Situation(by_place, obstacle=obstacle, warning=warning)
     if not is_automatic(state, item):

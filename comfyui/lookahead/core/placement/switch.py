@@ -109,11 +109,12 @@ class Switch:
         Such a node would run twice if its prompt changed between ComfyUI's models and the cluster's.
         """
         builders = {node for node, _ in plan.objects}
-        for node, value in plan.child_prompt.items():
-            has_model = node in builders or not plan.objects.isdisjoint(graph.links(value).values())
-            is_known = plan.classes[node].is_pure or node in plan.moves or value["class_type"] in self._clean_classes
-            if has_model and not is_known and node not in plan.inputs:
-                return graph.describe_node(plan.child_prompt, node)
+        split = plan.find_split()
+        for node, value in plan.prompt.items():
+            has_model = node in builders or plan.takes_model(node)
+            is_known = plan.classes[node].is_pure or node in plan.movable or value["class_type"] in self._clean_classes
+            if has_model and not is_known and split and node in split.nodes:
+                return graph.describe_node(plan.prompt, node)
         return ""
 
     def record_times(self, plan: Plan, seconds: float, alone_seconds: float) -> None:
@@ -150,7 +151,7 @@ class Switch:
     def _count_loss(self, scope: Scope, plan: Plan, cause: str) -> bool:
         """Returns whether a workflow now returns to ComfyUI. cause completes the sentence "the cluster ..."."""
         loaders = {node for listed in plan.loaders.values() for node in listed}
-        files = " and ".join(sorted({plan.moves[node].name for node in loaders & plan.moves.keys()}))
+        files = " and ".join(sorted({plan.movable[node].name for node in loaders & plan.movable.keys()}))
         if plan.mode is Mode.SHARED:
             notice = Reason.IMAGES_RETURN(files=files, cause=cause)
         else:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ....prompts.plan import Cut
+from ....prompts.plan import NO_JOB, Cut
 from ...reasons import Reason
 from .. import events
 from ..actions import FailCheck
@@ -87,7 +87,8 @@ def start_due(state: State, checks: Sequence[events.Check]) -> None:
 def _start(state: State, item: Queued, gpu: str, purpose: Purpose, subject: object, reason: str) -> None:
     if child := state.pool.choose_child(gpu):
         # The nodes of a check's workflow do not run. They keep its models in the child's cache.
-        job = jobs.create(state, item, Cut(item.plan.child_prompt, [], [], []), gpu, purpose, reason)
+        planned = state.find_job(item.plan, gpu) or NO_JOB
+        job = jobs.create(state, item, Cut(planned.child_prompt, [], [], []), gpu, purpose, reason)
         job.subject = subject
         state.tests.append(job)
         jobs.prepare(state, job, child, {})

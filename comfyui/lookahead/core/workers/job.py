@@ -10,7 +10,7 @@ import enum
 from typing import TYPE_CHECKING
 
 from ....prompts.graph import Link, ancestors
-from ....prompts.plan import Cut, Plan
+from ....prompts.plan import NO_JOB, Cut, JobPlan, Plan, WorkerKind
 from ..retries.failures import Failure
 from ..timing.pace import Pace
 
@@ -72,8 +72,8 @@ class Job:
     phase: Phase = Phase.PREPARING
     is_guest: bool = False  # It runs in a guest on another PC. Its own child prepares its data.
     is_prepared: bool = False  # The driver has its request. It stays in PREPARING until its child has a process.
-    has_output_plan: bool = False  # It follows Plan.output_plan.
-    is_only_user: bool = False  # It has that plan, and ComfyUI neither has its models nor plans to compute with them.
+    worker_kind: WorkerKind = WorkerKind.LOCAL
+    is_only_user: bool = False  # ComfyUI neither has its models nor plans to compute with them.
     is_delivering: bool = False  # Its child and its GPU are free, and only its results have yet to arrive.
     has_equal_gpu: bool = False  # See GPU.rounds_like_own.
     device: str = ""  # The name of its GPU on that GPU's PC.
@@ -90,10 +90,9 @@ class Job:
         return self.item.plan
 
     @property
-    def own_plan(self) -> Plan:
+    def own_plan(self) -> JobPlan:
         """The plan from which its cut was made."""
-        planned = self.has_output_plan and self.plan.output_plan or self.plan
-        return planned.for_guest if self.is_guest else planned
+        return self.plan.find_job(self.worker_kind) or NO_JOB
 
     @property
     def needs_process(self) -> bool:
@@ -104,7 +103,7 @@ class Job:
 
     @property
     def has_unknown_work(self) -> bool:
-        return self.has_output_plan and self.plan.has_unknown_work
+        return self.own_plan.has_unknown_work
 
     @property
     def tries_steps(self) -> bool:
@@ -133,6 +132,13 @@ class Job:
     def has_failed_here(self) -> bool:
         """Whether a guest's job has failed in one of the nodes that prepare its data on ComfyUI's PC."""
         return self.failed_node in ancestors(self.own_plan.child_prompt, self.own_plan.guest_inputs)
+
+    @property
+    def has_failed_in_data_node(self) -> bool:
+        """Whether the failed node precedes the samplers, and both takes and returns only data."""
+        node = self.failed_node
+        is_computed = node in self.own_plan.shareable and self.own_plan.runs(node)
+        return is_computed and node not in self.plan.sampled and not self.plan.takes_model(node)
 
     def list_nodes(self) -> list[str]:
         """Returns the nodes that the child has run, or is expected to."""

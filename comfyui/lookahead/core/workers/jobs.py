@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from ....prompts import graph
-from ....prompts.plan import Cut, Plan
+from ....prompts.plan import Cut, Plan, WorkerKind
 from ....sentences import capitalise
 from ...reasons import Clause, Reason
 from ..actions import DiscardJob, PrepareJob, Topic
@@ -28,11 +28,9 @@ def create(state: State, item: Queued, cut: Cut, gpu: str, purpose: Purpose, rea
     job.is_guest = gpu in state.pool.guest_gpus
     job.has_equal_gpu = chosen is not None and chosen.rounds_like_own
     job.device = chosen.device if chosen else ""
-    job.has_output_plan = purpose.is_for_prompt and state.find_output_plan(item.plan, gpu) is not None
-    if job.has_output_plan and state.own_models.compare(Loaded.of(item.plan)) is Change.FILES:
+    job.worker_kind = chosen.worker_kind if chosen else WorkerKind.LOCAL
+    if purpose.is_for_prompt and state.own_models.compare(Loaded.of(item.plan)) is Change.FILES:
         job.is_only_user = purpose.is_awaited or state.find_pin(item).pin is not None
-    if not job.has_output_plan:
-        job.cut = cut.with_loaders(item.plan.users_loaders)
     return job
 
 
@@ -134,11 +132,11 @@ def distrust_guest(state: State, job: Job, reason: str) -> None:
 
 
 def _has_failed_in_pack(job: Job) -> bool:
-    """Returns whether an output_plan's job has failed in a pack's node, which a plan without that node avoids."""
+    """Returns whether a job has failed in a pack's node, which a plan without that node avoids."""
     kind = job.plan.classes.get(job.failed_node)
     is_node_failure = job.failure is not None and job.failure.stage == failures.NODE
     is_local = not job.is_guest or job.has_failed_here  # Another PC may only lack a file or a library.
-    return job.has_output_plan and is_node_failure and is_local and kind is not None and not kind.is_builtin
+    return job.purpose.has_results and is_node_failure and is_local and kind is not None and not kind.is_builtin
 
 
 def is_workers_fault(job: Job) -> bool:
@@ -148,7 +146,7 @@ def is_workers_fault(job: Job) -> bool:
     if job.is_guest and not job.has_failed_here:  # Any node may fail only on that PC.
         return job.failure.stage not in failures.OUTAGE_STAGES
     value = job.cut.prompt.get(job.failed_node)
-    if value is None or job.failed_node in job.plan.moves:
+    if value is None or job.failed_node in job.own_plan.users_loaders:
         return True
     return not job.plan.objects.isdisjoint(graph.links(value).values())
 
@@ -203,7 +201,7 @@ def _leave_failed_node_to_comfyui(state: State, job: Job) -> bool:
     Such a node may read something that only ComfyUI's process has, such as an upload. The next prompt has another one.
     """
     node = job.failed_node
-    is_avoidable = job.plan.is_data_node(node) or _has_failed_in_pack(job)
+    is_avoidable = job.has_failed_in_data_node or _has_failed_in_pack(job)
     if job.failure is None or job.failure.stage != failures.NODE or not is_avoidable:
         return False
     name = job.item.prompt[node]["class_type"]
@@ -211,7 +209,7 @@ def _leave_failed_node_to_comfyui(state: State, job: Job) -> bool:
     state.outdate_plans(includes_latest=True)
     if not job.has_sampled:
         state.failures.keep(state.now, job.gpu, job.failure)
-        if job.plan.is_data_node(node):
+        if job.has_failed_in_data_node:
             state.notes.report(Reason.COMFYUI_RUNS_INPUT(name=name, cause=job.error))
         else:
             state.notes.report(Reason.COMFYUI_RUNS_NODE(name=name, cause=job.error))

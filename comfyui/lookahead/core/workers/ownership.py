@@ -190,4 +190,4 @@ def _belongs_to_child(state: State, gpu: GPU) -> bool:
     plans = [item.plan for item in items if state.is_eligible(item) and not state.has_job(item)]
     if state.find_home(state.latest) != name or state.is_eligible(state.latest):  # Otherwise its split model stays.
         plans.append(state.latest.plan)
-    return any(plan.targets and state.may_try(plan, name) for plan in plans)
+    return any(state.may_try(plan, name) for plan in plans)

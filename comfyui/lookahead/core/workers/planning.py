@@ -95,18 +95,19 @@ def _report_obstacle(state: State) -> None:
     others = state.household.others
     has_spare = bool(others)
     gpu = next(iter(others), "")
-    plans = (state.find_output_plan(item.plan, gpu) or item.plan for item in state.list_waiting())
-    obstructed = [plan for plan in plans if plan.obstacle]
-    skipped = [item.plan for item in state.items if item.plan.is_empty and item.plan.obstacle]
-    untaken = next(filter(None, (state.explain_no_taker(item.plan) for item in state.list_waiting())), "")
-    if untaken and has_spare:
-        state.notes.report(Reason.NO_EARLY_INPUT(cause=untaken))
-    elif obstructed and has_spare and obstructed[0].targets:
-        state.notes.report(Reason.QUEUE_STAYS_IN_PART(cause=obstructed[0].obstacle))
-    elif obstructed and has_spare:
-        state.notes.report(Reason.QUEUE_STAYS(cause=obstructed[0].obstacle))
+    plans = [item.plan for item in state.list_waiting()]
+    untaken = next(filter(state.lacks_taker, plans), None)
+    refused = next((plan.refusal for plan in plans if plan.refusal), None)
+    left_out = next((job.left_out for plan in plans if (job := state.find_job(plan, gpu)) and job.left_out), None)
+    skipped = next((item.plan.refusal for item in state.items if item.plan.is_empty and item.plan.refusal), None)
+    if untaken:
+        state.notes.report(Reason.NO_EARLY_INPUT(cause=untaken.split))
+    elif refused and has_spare:
+        state.notes.report(Reason.QUEUE_STAYS(cause=refused))
+    elif left_out and has_spare:
+        state.notes.report(Reason.QUEUE_STAYS_IN_PART(cause=left_out))
     elif skipped and state.queue_length and (has_spare or state.settings.uses_other_gpus):
-        state.notes.report(Reason.NO_EARLY_INPUT(cause=skipped[0].obstacle))
+        state.notes.report(Reason.NO_EARLY_INPUT(cause=skipped))
 
 
 def _count_children(state: State, tick: events.Tick) -> int:
@@ -183,11 +184,14 @@ def _find_child_due_for_process(state: State, tick: events.Tick) -> Child | None
     if waiting := next((child for child in children if child.lacks_process), None):
         return waiting
     preview = state.preview
-    if preview is None or not preview.plan.guest_inputs or not state.is_comfyui_idle or state.is_user_away:
+    if preview is None or not state.is_comfyui_idle or state.is_user_away:
         return None
     if tick.ram_shortage or not state.pool.may_start():
         return None
-    return next((child for child in children if child.is_idle and state.may_serve(preview, child.gpu)), None)
+    idle = (child for child in children if child.is_idle and state.may_serve(preview, child.gpu))
+    return next(
+        (child for child in idle if (job := state.find_job(preview.plan, child.gpu)) and job.guest_inputs), None
+    )
 
 
 def _start_late_process(state: State, tick: events.Tick, child: Child) -> None:

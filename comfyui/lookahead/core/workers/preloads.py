@@ -5,8 +5,8 @@
 
 from __future__ import annotations
 
-from ....prompts import graph
-from ....prompts.plan import PRELOAD_NODE, Cut, Plan, make_stand_in
+from ....prompts import graph, moves
+from ....prompts.plan import PRELOAD_NODE, Cut, JobPlan, Plan, make_stand_in
 from ..placement import filters, situations
 from ..queued import Queued
 from ..state import State
@@ -51,11 +51,11 @@ def _can_preload(state: State, item: Queued) -> bool:
     plan = item.plan
     if not situations.is_automatic(state, item) or not state.is_eligible(item):
         return False
-    loaders = plan.users_loaders
+    loaders = _list_loaders(plan, plan.find_job())
     texts = (text for value in loaders.values() for text in value["inputs"].values() if isinstance(text, str))
     has_only_safetensors = all(text.lower().endswith(".safetensors") for text in texts if "." in text)
     is_plain = all(plan.classes[node].is_builtin and not graph.links(value) for node, value in loaders.items())
-    is_unchanged = not any(plan.moves[node].is_wrapped for node in loaders)
+    is_unchanged = not any(plan.movable[node].is_wrapped for node in loaders)
     return bool(loaders and plan.loaders) and has_only_safetensors and is_plain and is_unchanged
 
 
@@ -68,7 +68,8 @@ def start_due(state: State) -> None:
         child = state.pool.find_own(gpu)
         if child is not None and child.is_idle:
             state.edit.tried.add(gpu)
-            job = jobs.create(state, state.preview, _cut(plan), gpu, Purpose.PRELOAD, "the user has chosen its models")
+            cut = _cut(plan, state.find_job(plan, gpu))
+            job = jobs.create(state, state.preview, cut, gpu, Purpose.PRELOAD, "the user has chosen its models")
             state.tests.append(job)
             child.loaded = Loaded()  # Its cache keeps only the nodes of this job.
             jobs.prepare(state, job, child, {})
@@ -84,13 +85,19 @@ def cancel_all(state: State) -> None:
         jobs.drop(state, job, "the user has unloaded the models")
 
 
-def _cut(plan: Plan) -> Cut:
+def _list_loaders(plan: Plan, job: JobPlan | None) -> graph.Prompt:
+    """Returns a job's movable loaders, with the values of their constant inputs instead of links."""
+    nodes = (node for node in job.users_loaders if node in plan.movable) if job else ()
+    return {node: moves.resolve_constants(plan.prompt, node) for node in nodes}
+
+
+def _cut(plan: Plan, job: JobPlan | None) -> Cut:
     """Runs all loaders, and moves the first sampler's diffusion model to the GPU."""
-    prompt = dict(plan.users_loaders)
+    prompt = _list_loaders(plan, job)
     for node in sorted(next(iter(plan.loaders.values())) & prompt.keys())[:1]:
         if "MODEL" in (outputs := plan.classes[node].outputs):
             model = [node, outputs.index("MODEL")]
-            prompt[PRELOAD_NODE] = make_stand_in(PRELOAD_NODE, model=model, name=plan.moves[node].name)
+            prompt[PRELOAD_NODE] = make_stand_in(PRELOAD_NODE, model=model, name=plan.movable[node].name)
     return Cut(prompt, list(prompt), [], [])
 
 

@@ -65,15 +65,13 @@ def start_due(state: State) -> None:
             continue
         assert state.versions.reference is not None
         item, results = state.versions.reference
-        plan = item.plan.output_plan
+        plan = state.find_job(item.plan, gpu)
         assert plan is not None
-        cut = plan.cut((list_held(plan, state.held) & plan.inputs.keys()).__contains__)
+        cut = plan.cut((list_held(item.plan, plan, state.held) & plan.inputs.keys()).__contains__)
         if cut.missing:
             state.versions.reference = None
             return
         job = jobs.create(state, item, cut, gpu, Purpose.VERSION, "its version of ComfyUI is not proven for it")
-        job.has_output_plan = True
-        job.cut = cut
         job.subject = results
         state.tests.append(job)
         jobs.prepare(state, job, child, state.held)

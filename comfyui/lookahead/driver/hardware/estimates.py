@@ -35,8 +35,8 @@ Fields = dict[str, Any]
 def read(action: actions.ReadEstimates, usage: gpus.Usage) -> Estimates:
     """Returns the estimates of a prompt, or raises ClusterError."""
     plan = action.item.plan
-    samplers = [node for node, loaders in plan.loaders.items() if not loaders.isdisjoint(plan.moves)]
-    if not samplers or plan.agent_obstacle:  # The coordinator can forecast only the loaders that it knows.
+    samplers = [node for node, loaders in plan.loaders.items() if not loaders.isdisjoint(plan.movable)]
+    if not samplers or plan.needs_worker:  # The coordinator can forecast only the loaders that it knows.
         return Estimates()
     household = action.household
     forwards = action.subject.forwards_per_step
@@ -75,13 +75,13 @@ def _name_device(gpu: GPU) -> str:
 
 
 def _list_loaders(plan: Plan) -> list[Node]:
-    return [move.node for move in plan.moves.values() if move.node]
+    return [move.node for move in plan.movable.values() if move.node]
 
 
 def _describe_sampling(plan: Plan, sampler: str, size: sizes.Size, steps: int) -> Fields:
     """A sampler with several diffusion models, such as a merge, counts as using the first."""
-    move = plan.moves[min(plan.loaders[sampler] & plan.moves.keys())]
-    assert move.node is not None  # Only a plan with an agent_obstacle has other moves.
+    move = plan.movable[min(plan.loaders[sampler] & plan.movable.keys())]
+    assert move.node is not None  # Only a plan without a split model has other moves.
     inputs = move.node["inputs"]
     has_added_model = any(loader["class_type"] in RECORDING_LOADERS for loader in _list_loaders(plan))
     return {

@@ -33,7 +33,8 @@ class EarlyCopies:
         loading has the GPUs whose job copies and loads by itself.
         """
         for plan, gpu in wanted:
-            self._starter.start(plan.child_prompt, find_node(gpu))
+            if split := plan.find_split():
+                self._starter.start(split.replacements, find_node(gpu))
         machines = sorted(set(map(find_node, (*loading, *(gpu for _, gpu in wanted)))))
         if not machines:
             self.progress = ()

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 import folder_paths
 
 from ....prompts import graph
-from ....prompts.job_planner import WEIGHT_TYPES
+from ....prompts.sockets import WEIGHT_TYPES
 from ...core import events
 from ...core.actions import PrepareJob
 from ...core.gpus import GPU

@@ -70,11 +70,11 @@ def make_request(job: Job, sent: Mapping[str, Outputs], encoder: payload.Cache) 
         payloads[digest] = data
     encoder.keep_only(payloads)
     links = {node: list(graph.links(value).values()) for node, value in prompt.items()}
-    model_users = [node for node in prompt if not planned.objects.isdisjoint(links[node])]
+    model_users = [node for node in prompt if not job.plan.objects.isdisjoint(links[node])]
     sources = {source for listed in links.values() for source, _ in listed}
-    unused = (node for node in job.cut.targets if node not in sources and node not in planned.loaders)
+    unused = (node for node in job.cut.targets if node not in sources and node not in planned.samplers)
     request = make_bare_request(job, prompt, job.cut.targets)
-    request["sampled"] = sorted(planned.sampled & prompt.keys())
+    request["sampled"] = sorted(job.plan.sampled & prompt.keys())
     request["final"] = [node for node in unused if planned.classes[node].is_pure]
     request["saving"] = [node for node in prompt if planned.classes[node].is_output and node not in model_users]
     request["unexpandable"] = model_users
@@ -87,7 +87,7 @@ def make_request(job: Job, sent: Mapping[str, Outputs], encoder: payload.Cache) 
 def _list_exported(job: Job) -> dict[str, list[int]]:
     """Returns the nodes and sockets of a job whose values go to nodes that its child does not run."""
     in_child = {node for node, value in job.cut.prompt.items() if value["class_type"] != plan.INPUT_NODE}
-    outside = (job.item.prompt[node] for node in job.own_plan.digests.keys() - in_child)
+    outside = (job.item.prompt[node] for node in job.plan.digests.keys() - in_child)
     exported: dict[str, list[int]] = {}
     for source, socket in sorted({link for value in outside for link in graph.links(value).values()}):
         if source in in_child:

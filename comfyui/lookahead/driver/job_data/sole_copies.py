@@ -38,8 +38,10 @@ class SoleCopies:
         """
         if job.pace.change is Change.FILES:
             self._loaders.pop(job.gpu, None)
-        if job.is_guest or not job.has_output_plan:  # A guest has the RAM of another PC, and perhaps the only files.
-            return job.own_plan.missing_loaders.intersection(job.cut.prompt if job.has_output_plan else ())
+        if not job.purpose.has_results:
+            return frozenset()
+        if job.is_guest:  # It has the RAM of another PC, and perhaps the only files.
+            return job.own_plan.missing_loaders.intersection(job.cut.prompt)
         loaders = {
             node: job.cut.prompt[node] for node in sorted(job.own_plan.skippable_loaders & job.cut.prompt.keys())
         }

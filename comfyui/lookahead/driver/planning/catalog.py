@@ -18,9 +18,9 @@ import nodes
 from .... import boundary
 from ....endpoint import state as endpoint_state
 from ....host import provenance
-from ....prompts.job_planner import DATA_TYPES, LIGHT_TYPES
 from ....prompts.moves import Host
 from ....prompts.plan import NodeClass
+from ....prompts.sockets import DATA_TYPES, LIGHT_TYPES
 from ...calls import pack_code
 from ...core.options import LIST_FILE, Imports, Permissions
 from ...protocol import guest, messages

@@ -13,7 +13,8 @@ from typing import Any, NamedTuple
 from ....lru import LRU
 from ....prompts import graph, planner
 from ....prompts.graph import Node, Prompt
-from ....prompts.plan import Mode, Plan
+from ....prompts.plan import Mode, Plan, WorkerKind, refuse_jobs
+from ....prompts.refusals import Obstacle, Refusal
 from ...core import queued
 from ...core.options import Imports, Permissions, PlanRules
 from ...core.queued import Queued
@@ -74,7 +75,7 @@ class Plans:
             digest = self._digest_inputs(prompt[node]) if plan.classes[node].may_change else ""
             return frozenset([(node, digest)] if digest else ()).union(*given.values())
 
-        samplers = plan.loaders if plan.moves else {}
+        samplers = plan.loaders if plan.movable else {}
         files = graph.fold(prompt, samplers, add_files)
         return {node: graph.digest(sorted(digest for _, digest in files[node])) for node in samplers if files[node]}
 
@@ -84,11 +85,13 @@ class Plans:
 
         def make(mode: Mode) -> Plan:
             made = planner.make_plan(entry.prompt, entry.outputs, catalog, mode, rules.failing_classes)
-            key = version_keys.make_key(made.output_plan) if made.output_plan else ""
+            job = made.find_job(WorkerKind.CONSENTING)
+            key = version_keys.make_key(job) if job else ""
             return dataclasses.replace(made, version_key=key)
 
         try:
             plan = make(Mode.OTHER_PCS if rules.uses_other_gpus or run_on else Mode.EXPLICIT)
             return make(Mode.SHARED) if is_shared and plan.mode is Mode.OTHER_PCS and not run_on else plan
         except Exception as error:  # A node of another pack may declare anything.
-            return Plan(obstacle=f"its nodes cannot be analysed ({error!r})")
+            refusal = Refusal(Obstacle.UNREADABLE, detail=repr(error))
+            return Plan(jobs=refuse_jobs(refusal), split=refusal)

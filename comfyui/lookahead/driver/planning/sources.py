@@ -16,8 +16,8 @@ from typing import NamedTuple
 import folder_paths
 import nodes
 
+from ....prompts.refusals import Obstacle, Refusal
 from ...protocol import guest, messages
-from ...reasons import Reason
 from . import catalog
 
 # These hold all code that a job's nodes run. The JSON files configure text encoders and tokenisers.
@@ -75,7 +75,7 @@ def find_difference(own: messages.Sources, other: messages.Sources, classes: Col
         return f"its ComfyUI differs from this PC's{versions}. Update both"
     for name in sorted(own["classes"].keys() & set(classes)):
         if not other["follows_rule"] and name not in guest.read_node_classes():
-            return Reason.UNCONFINED_GUEST(node=f"the node {name}")
+            return str(Refusal(Obstacle.UNCONFINED_GUEST, f"the node {name}"))
         if name not in other["classes"] and not own["classes"][name]:
             return f"its node pack distorch does not accept the node {name}. Update it there"
         if name not in other["classes"]:

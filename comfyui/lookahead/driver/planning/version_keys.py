@@ -7,49 +7,53 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import nodes
 
 from ....prompts import graph
 from ....prompts.graph import Prompt
-from ....prompts.job_planner import TENSOR_TYPES
 from ....prompts.missing_files import NAME_TYPES
-from ....prompts.plan import INPUT_NODE, Plan
+from ....prompts.plan import JobPlan
+from ....prompts.sockets import TENSOR_TYPES
 from . import catalog, files
 
 FREE_TYPES = ("INT", "FLOAT", "STRING")  # The first part of a key omits the values of such an input.
 SCALAR_TYPES = (bool, int, float, str)
 
 
-def make_key(plan: Plan) -> str:
-    """Returns two digests of an output plan: of its classes, wiring, files, menus and booleans, and of its numbers.
+def make_key(plan: JobPlan) -> str:
+    """Returns two digests of a guest's job: of its classes, wiring, files, menus and booleans, and of its numbers.
 
     It returns "" if no proof can cover the plan, because an impure node chooses a menu's value or a boolean.
     """
+    needed = graph.ancestors(plan.child_prompt, plan.targets, plan.guest_inputs.__contains__)
+    on_guest = {node: plan.child_prompt[node] for node in needed if node not in plan.guest_inputs}
+    kinds = {node: read_input_types(nodes.NODE_CLASS_MAPPINGS.get(on_guest[node]["class_type"])) for node in on_guest}
+    linked = ((node, name, link) for node, value in on_guest.items() for name, link in graph.links(value).items())
+    choices = {
+        (node, name): link[0] for node, name, link in linked if _is_linked_choice(plan, kinds[node].get(name), link)
+    }
+    sources = _digest_sources(plan, choices.values())
+    if not all(sources.values()):
+        return ""
     described: dict[str, str] = {}
-    for node in graph.ancestors(plan.child_prompt, plan.targets, plan.guest_inputs.__contains__):
-        if node in plan.guest_inputs:
-            continue
-        value = plan.child_prompt[node]
-        kinds = read_input_types(nodes.NODE_CLASS_MAPPINGS.get(value["class_type"]))
+    for node, value in on_guest.items():
         inputs: dict[str, Any] = {}
         for name, given in value["inputs"].items():
             if not graph.is_link(given):
-                inputs[name] = {"choices": list(_list_choices(given, kinds.get(name) in FREE_TYPES))}
-            elif not _is_linked_choice(plan, kinds.get(name), (given[0], given[1])):
-                inputs[name] = [described[given[0]], given[1]] if given[0] in described else "data"
-            elif source := _digest_source(plan, given[0]):
-                inputs[name] = [source, given[1]]
+                inputs[name] = {"choices": list(_list_choices(given, kinds[node].get(name) in FREE_TYPES))}
+            elif (node, name) in choices:
+                inputs[name] = [sources[given[0]], given[1]]
             else:
-                return ""
+                inputs[name] = [described[given[0]], given[1]] if given[0] in described else "data"
         described[node] = graph.digest([value["class_type"], inputs, files.identify(value)])
     numbers = {digest for node, digest in digest_numbers(plan).items() if node in described}
     return f"{graph.digest(sorted(set(described.values())))} {graph.digest(sorted(numbers))}"
 
 
-def digest_numbers(plan: Plan) -> dict[str, str]:
+def digest_numbers(plan: JobPlan) -> dict[str, str]:
     """Returns a digest of the numbers that reach each node, without the seeds. It is "" if there are none."""
     digests: dict[str, str] = {}
     for node in graph.ancestors(plan.child_prompt, plan.targets):
@@ -79,7 +83,7 @@ def read_input_types(cls: Any) -> Mapping[str, str]:
     return {name: str(kind) if isinstance(kind, str) else "COMBO" for name, (kind, *_) in declared.items()}
 
 
-def _is_linked_choice(plan: Plan, kind: str | None, link: graph.Link) -> bool:
+def _is_linked_choice(plan: JobPlan, kind: str | None, link: graph.Link) -> bool:
     """Returns whether a link may carry a menu's value or a boolean. kind is None for an undeclared input."""
     source, socket = link
     if kind in FREE_TYPES or kind in TENSOR_TYPES:
@@ -92,17 +96,18 @@ def _is_linked_choice(plan: Plan, kind: str | None, link: graph.Link) -> bool:
     return "COMBO" in kind or "BOOLEAN" in kind or source in plan.guest_inputs and sent not in FREE_TYPES
 
 
-def _digest_source(plan: Plan, source: str) -> str:
-    """Returns a digest of all that decides a node's outputs, or "" if they may differ for the same inputs."""
-    digests: dict[str, str] = {}
-    for node in graph.ancestors(plan.child_prompt, [source]):
+def _digest_sources(plan: JobPlan, nodes: Iterable[str]) -> dict[str, str]:
+    """Returns a digest of all that decides each node's outputs, or "" if they may differ for the same inputs."""
+
+    def digest_node(node: str, given: dict[str, str]) -> str:
         value = plan.child_prompt[node]
         kind = plan.classes[node]
-        if not kind.is_pure or kind.may_change or kind.is_pure_for or value["class_type"] == INPUT_NODE:
+        if not kind.is_pure or kind.may_change or kind.is_pure_for or not plan.runs(node) or not all(given.values()):
             return ""
-        linked = {name: [digests[each], socket] for name, (each, socket) in graph.links(value).items()}
-        digests[node] = graph.digest([value["class_type"], {**value["inputs"], **linked}, files.identify(value)])
-    return digests[source]
+        linked = {name: [given[name], socket] for name, (_, socket) in graph.links(value).items()}
+        return graph.digest([value["class_type"], {**value["inputs"], **linked}, files.identify(value)])
+
+    return graph.fold(plan.child_prompt, nodes, digest_node)
 
 
 def _list_choices(value: Any, is_free: bool) -> Iterator[Any]:

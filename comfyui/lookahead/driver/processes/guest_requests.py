@@ -13,7 +13,7 @@ import folder_paths
 
 from ....prompts import graph
 from ....prompts.graph import Prompt
-from ....prompts.plan import INPUT_NODE, Plan, make_stand_in
+from ....prompts.plan import INPUT_NODE, JobPlan, make_stand_in
 from ...protocol import guest, messages
 from ...protocol.messages import JobRequest
 from ..planning import files
@@ -26,7 +26,7 @@ class LocalFile(NamedTuple):
     folders: list[str]  # See messages.GuestFile.
 
 
-def make_data_request(request: JobRequest, plan: Plan) -> JobRequest | None:
+def make_data_request(request: JobRequest, plan: JobPlan) -> JobRequest | None:
     """Returns the job that computes the data which a guest cannot, or None if it needs no such data."""
     prompt = request["prompt"]
     nodes = plan.list_guest_data(prompt, request["targets"])
@@ -43,7 +43,7 @@ def make_data_request(request: JobRequest, plan: Plan) -> JobRequest | None:
     }
 
 
-def make_prompt(request: JobRequest, plan: Plan, data: Mapping[str, str]) -> Prompt:
+def make_prompt(request: JobRequest, plan: JobPlan, data: Mapping[str, str]) -> Prompt:
     """Returns the nodes that a guest gets. data has the digests of the outputs of the nodes that have run here."""
     prompt = request["prompt"]
     sources = {source for value in prompt.values() for source, _ in graph.links(value).values()}

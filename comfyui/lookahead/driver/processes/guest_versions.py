@@ -54,7 +54,7 @@ class GuestVersions:
         if not _needs_proof(job):
             return True
         # The plan's key may be outdated, because a file may be new.
-        return job.has_output_plan and version.has_proven(version_keys.make_key(job.own_plan), job.has_equal_gpu)
+        return job.purpose.has_results and version.has_proven(version_keys.make_key(job.own_plan), job.has_equal_gpu)
 
     def find_unproven(self, job: Job, differing: Differing, own: Sources, other: Sources) -> JobFailure | None:
         """Returns why a job's results are void, if it has run other code in a way that no repeat has."""
@@ -66,7 +66,7 @@ class GuestVersions:
         for node, listed in differing.items():
             unproven = [each for each in listed if not _name_lines([each]) <= proven]
             suspects += unproven
-            if unproven and not job.has_equal_gpu and node in job.own_plan.loaders:
+            if unproven and not job.has_equal_gpu and node in job.own_plan.samplers:
                 self._keep_refusal(job, unproven[-1], own, other)
         return _refuse(_explain_unproven(_name_function(suspects[-1]), other)) if suspects else None
 

@@ -49,9 +49,7 @@ BUSY_SECONDS = 25.0  # The coordinator ends the run of a crashed or killed child
 
 
 class _Ended(Exception):
-    def __init__(
-        self, failure: failures.Failure | None = None, refuses_all_jobs: bool = False, node: str = ""
-    ) -> None:
+    def __init__(self, failure: failures.Failure | None = None, refuses_all_jobs: bool = False, node: str = "") -> None:
         """failure is None for a cancelled job."""
         self.failure = failure
         self.node = node  # This node has failed on this PC.
@@ -245,7 +243,7 @@ class Guests:
         inputs = {digest: data for digest, data in run.payloads.items() if digest in used}
         inputs.update(converted.values())
         guest.check_inputs(list(map(len, inputs.values())))
-        offered = offers.identify(job.own_plan, find_node(job.gpu))
+        offered = offers.identify(job.plan, find_node(job.gpu))
         differs = self._versions.differs(job.gpu)
         defaults = version_keys.list_defaults(prompt) if differs and not offered else {}
         request = guest_requests.make_job(run.request, prompt, listed, digests, offered, defaults)

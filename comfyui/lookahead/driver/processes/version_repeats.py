@@ -73,7 +73,7 @@ def find_difference(job: Job, sent: NodeResults) -> str:
     own = _read_own(job)
     for node in job.cut.prompt:  # Each node follows its ancestors.
         if not sent.has_result(node):
-            if node in job.own_plan.loaders:
+            if node in job.own_plan.samplers:
                 return node
             continue
         try:
