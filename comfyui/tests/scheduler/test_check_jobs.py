@@ -97,7 +97,8 @@ class Checks(WithChecker):
         self.stamp.return_value = {"path": (1, 3)}
         self.assertEqual((self.offer(), self.read()), (True, ("unchecked", 2)))
         self.answer(0.01)
-        self.household = Household((dataclasses.replace(self.GPU, identity=self.GPU.identity._replace(driver="590.1")),))
+        identity = self.GPU.identity._replace(driver="590.1")
+        self.household = Household((dataclasses.replace(self.GPU, identity=identity),))
         self.tick()
         self.assertEqual(self.read(), ("unchecked", 3))
 
@@ -137,9 +138,9 @@ class Checks(WithChecker):
         self.offer()
         self.end_job(node_error("out of memory"))
         self.assertEqual(self.read(), ("unchecked", 1))
-        self.assertIn("out of memory", self.describe()["lines"][0])
-        self.assertEqual([self.checker.act("attic", action) for action in (status.USE, status.AGAIN)], [False, True])
-        self.tick()
+        self.assertIn("out of memory", self.read_tab()["gpus"][0]["engine_text"])
+        self.report(events.RetryRequested())
+        self.end_job()  # The worker first loads the models again.
         self.assertEqual(self.read(), ("unchecked", 2))
 
     def test_excluded_gpu_gets_no_job_until_the_override(self):
@@ -149,6 +150,7 @@ class Checks(WithChecker):
         self.assertEqual((self.read(), self.list_started()), (("excluded", 1), []))
         self.checker.act("attic", status.USE)
         self.tick()
+        self.make_ready()
         self.assertEqual((self.read(), self.list_started()), (("used anyway", 1), ["1"]))
 
     def test_excluded_gpus_finished_job_is_not_used(self):

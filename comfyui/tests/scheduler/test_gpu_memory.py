@@ -7,7 +7,6 @@ from scripted import Script, make_gpu
 
 from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.gpus import Household
-from comfyui.lookahead.core.retries import backoffs, failures
 
 
 class Memory(Script):
@@ -39,4 +38,4 @@ class Memory(Script):
         self.queue = []
         self.tick()
         self.assertEqual([action.flags for action in self.list_actions(actions.FreeCluster)], [{"free_memory": True}])
-        self.assertEqual(self.post(events.FreeRequested({"free_memory": True})), [])
+        self.assertEqual(self.post(events.FreeRequested({"free_memory": True})), [actions.UnloadGuest("attic")])

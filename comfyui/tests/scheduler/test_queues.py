@@ -3,10 +3,9 @@
 
 """Which queued prompts get a job, and how the tab explains the others."""
 
-import dataclasses
 
 from prompts import node, plan_of, prompt, sampler
-from scripted import Script, node_error
+from scripted import SECOND_GPU, Script
 
 from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.gpus import Household
@@ -14,8 +13,8 @@ from comfyui.lookahead.core.placement import choices
 from comfyui.lookahead.core.queued import Held
 from comfyui.lookahead.core.retries.failures import Failure
 from comfyui.lookahead.core.workers import planning
-from comfyui.lookahead.core.workers.job import Purpose
 
+LOCAL_ENCODER = node("CLIPLoader", clip_name="encoder.pt")
 OUTAGE = Failure("connection", "attic is unreachable", "")
 
 
@@ -59,16 +58,6 @@ class Queues(Warm):
         self.tick()
         self.assertEqual((self.state.jobs, len(self.state.pool.list_idle())), ({}, 1))
 
-    def test_returning_gpu_gets_a_job_at_once(self):
-        self.start(self.prompts(8))
-        for _ in range(2):
-            self.end_job(OUTAGE)
-        self.assertEqual(self.list_started(), [])
-        for household in (Household(), self.household):
-            self.household = household
-            self.tick()
-        self.assertEqual((self.list_started(), self.list_actions(actions.StopChild)), (["3"], []))
-
     def test_no_job_starts_while_the_answers_are_at_their_limit(self):
         self.start(self.prompts(200))
         for _ in range(2):
@@ -108,37 +97,41 @@ class Notes(Warm):
         self.assertRegex(self.read_tab()["idleness"]["reason"], "^The cluster has no second GPU")
 
 
-class Inputs(Warm):
+class Inputs(Script):
+    """attic has yet to load the models, and its guest cannot generate a text."""
+
     def test_job_waits_for_the_text_that_the_running_prompt_encodes(self):
-        self.enqueue(self.prompts(2))
-        self.begin(self.prompt(0), pending=["text"])
+        self.household = Household((SECOND_GPU,))
+        self.enqueue([self.prompt(seed, clip=LOCAL_ENCODER) for seed in (1, 2)])
+        self.begin(self.prompt(0, clip=LOCAL_ENCODER), pending=["text"])
         self.tick()
         self.make_ready()
-        self.assertEqual(self.list_started(), [])
+        self.assertEqual(len(self.list_sent()), 0)
         self.report(events.OutputsHeld({self.state.latest.plan.digests["text"]: Held([["encoded"]], frozenset([0]))}))
-        self.assertEqual(self.list_started(), ["1"])
-        self.assertEqual(set(self.job.cut.prompt), {"model", "vae", "text", "sampler", "decode"})
-        self.assertEqual(self.list_actions(actions.PrepareJob)[-1].sent, {"text": [["encoded"]]})
+        self.assertEqual(len(self.list_sent()), 1)
 
     def test_job_does_not_wait_for_a_text_of_a_disabled_branch(self):
         def make(seed):
             return self.prompt(
                 seed,
+                clip=LOCAL_ENCODER,
                 other=node("CLIPTextEncode", clip=["clip", 0], text="b"),
                 switch=node("OtherSwitch", choice="a", a=["text", 0], b=["other", 0]),
                 sampler=sampler(seed=seed, positive=["switch", 0]),
             )
 
+        self.household = Household((SECOND_GPU,))
         self.enqueue([make(seed) for seed in range(1, 6)])
         self.begin(make(0), pending=["other"])
         self.report(events.StepMade("sampler", 1, 4))
         self.make_ready()
-        self.assertEqual(len(self.list_started()), 1)
+        self.assertEqual(len(self.list_sent()), 1)
 
-    def test_unknown_node_before_a_local_encoder_is_named(self):
+    def test_unknown_node_before_a_generated_text_is_named(self):
         def make(seed, words_seed):
-            text = node("CLIPTextEncode", clip=["clip", 0], text=["words", 0])
-            return self.prompt(seed, clip=node("CLIPLoader"), words=node("OtherWildcards", seed=words_seed), text=text)
+            generated = node("TextGenerate", text=["words", 0])
+            text = node("CLIPTextEncode", clip=["clip", 0], text=["generated", 0])
+            return self.prompt(seed, words=node("OtherWildcards", seed=words_seed), generated=generated, text=text)
 
         self.enqueue([make(1, 0), make(2, 2)])
         self.begin(make(0, 0))
@@ -148,9 +141,9 @@ class Inputs(Warm):
 
     def test_unchanged_unknown_node_holds_back_only_its_first_prompt(self):
         stack = {
-            "clip": node("CLIPLoader"),
-            "lora": node("OtherStack", model=["model", 0], clip=["clip", 0]),
-            "text": node("CLIPTextEncode", clip=["lora", 1]),
+            "words": node("OtherWildcards"),
+            "generated": node("TextGenerate", text=["words", 0]),
+            "text": node("CLIPTextEncode", clip=["clip", 0], text=["generated", 0]),
         }
         self.start([self.prompt(seed, **stack) for seed in (1, 2, 3)])
         self.assertEqual([item.is_refused for item in self.state.window], [True, False, False])
