@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from ..prompts import graph, job_planner, moves, plan
+from ..prompts import graph, moves, plan, planner, sockets
 
 RUN_ON_CLUSTER = "DistorchRunOnCluster"
 MODEL_EXTENSIONS = (*moves.EXTENSIONS, ".ckpt", ".pt", ".pth", ".bin", ".onnx")
@@ -44,10 +44,10 @@ def describe_nodes(prompt: graph.Prompt, outputs: Iterable[str]) -> dict[str, Wo
         is_known_loader = is_cluster_loader or node in movable
         if is_known_loader and files:
             key = graph.digest(files)
-        elif kind in (RUN_ON_CLUSTER, *job_planner.PARALLEL_STEPS) and len(sources) == 1:
+        elif kind in (RUN_ON_CLUSTER, *planner.PARALLEL_STEPS) and len(sources) == 1:
             key = next(iter(sources.values())).key
         else:
-            names = (name for name in inputs if not job_planner.COUNTERS.search(name))
+            names = (name for name in inputs if not sockets.COUNTERS.search(name))
             key = graph.digest(
                 [kind, {name: sources[name].key if name in sources else _reduce(name, inputs[name]) for name in names}]
             )

@@ -7,7 +7,7 @@ import types
 
 from comfyui.prompts import planner
 from comfyui.prompts.moves import Host
-from comfyui.prompts.plan import Mode, NodeClass
+from comfyui.prompts.plan import Mode, NodeClass, WorkerKind
 
 
 def pure(*outputs, **fields):
@@ -125,6 +125,11 @@ def make_node_classes(*prompts):
 
 def plan_of(nodes, mode=Mode.OTHER_PCS):
     return planner.make_plan(nodes, {"save", "show"} & set(nodes), CATALOG, mode)
+
+
+def refuse_guest(plan, worker=WorkerKind.CONSENTING):
+    """Returns the text of the refusal of a guest's job, or "" if it has one."""
+    return "" if plan.find_job(worker) else str(plan.jobs[worker])
 
 
 def plan(**changes):

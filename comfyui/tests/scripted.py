@@ -205,7 +205,7 @@ class Script(unittest.TestCase):
             self.now += 0.25
         job = decision.job
         self.post(events.TurnPlaced(job, is_delegated=job is not None))
-        computed = plan.shareable.keys() - plan.sampled - set(pending)
+        computed = plan.shareable - plan.sampled - set(pending)
         self.post(events.OutputsHeld({plan.digests[node]: Held([], None) for node in computed}))
         return job
 

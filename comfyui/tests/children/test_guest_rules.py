@@ -33,7 +33,7 @@ from comfyui.lookahead.driver.planning import catalog, guest_schemas, sources
 from comfyui.lookahead.driver.processes import conversions, guest_link, guest_requests
 from comfyui.lookahead.protocol import channel, guest, messages
 from comfyui.prompts import graph
-from comfyui.prompts.plan import INPUT_NODE
+from comfyui.prompts.plan import INPUT_NODE, WorkerKind
 
 FILE = {"digest": "sha256:ab", "identity": "cd", "folders": ["diffusion_models"]}
 JOB = {
@@ -614,29 +614,26 @@ class Division(unittest.TestCase):
         "text": node("CLIPTextEncode", clip=["clip", 0], text=["words", 0]),
     }
 
-    def make_request(self, plan):
-        cut = plan.cut(lambda _: False).with_loaders(plan.users_loaders)
+    def make_request(self, job):
+        cut = job.cut(lambda _: False)
         return {"prompt": cut.prompt, "targets": cut.targets}
 
     def test_this_pc_runs_the_packs_that_prepare_data(self):
-        plan = plan_of(unchanged(**self.WORDS))
-        request = self.make_request(plan)
+        job = plan_of(unchanged(**self.WORDS)).find_job(WorkerKind.UNCONFINED)
+        request = self.make_request(job)
+        self.assertEqual(guest_requests.make_data_request(request, job)["prompt"].keys(), {"words"})
         self.assertEqual(
-            (plan.guest_obstacle, guest_requests.make_data_request(request, plan)["prompt"].keys()), ("", {"words"})
-        )
-        self.assertEqual(plan.unlisted_node, "")
-        self.assertEqual(
-            guest_requests.make_prompt(request, plan, {"words": "ab"})["words"], node(INPUT_NODE, digest="ab")
+            guest_requests.make_prompt(request, job, {"words": "ab"})["words"], node(INPUT_NODE, digest="ab")
         )
 
     def test_comfyuis_own_nodes_need_no_part_here(self):
-        plan = plan_of(unchanged())
-        self.assertIsNone(guest_requests.make_data_request(self.make_request(plan), plan))
+        job = plan_of(unchanged()).find_job(WorkerKind.UNCONFINED)
+        self.assertIsNone(guest_requests.make_data_request(self.make_request(job), job))
 
-    def test_an_unlisted_node_with_a_model_keeps_the_job_with_the_agent(self):
+    def test_an_unlisted_node_with_a_model_keeps_the_job_from_a_guest(self):
         self.assertFalse(prompts.CLASSES["OtherCycler"].is_for_guests)
         plan = plan_of(unchanged(other=node("OtherCycler", model=["model", 0]), sampler=sampler(model=["other", 0])))
-        self.assertEqual(plan.guest_obstacle, "node other (OtherCycler) may not run for another PC")
+        self.assertEqual(prompts.refuse_guest(plan), "node other (OtherCycler) may not run for another PC")
 
     def test_the_rule_adds_only_nodes_whose_outputs_cannot_be_sent(self):
         for name in ("OtherStack", "OtherWildcards"):
@@ -644,5 +641,5 @@ class Division(unittest.TestCase):
             self.enterContext(mock.patch.dict(prompts.CLASSES, {name: accepted}))
         stack = node("OtherStack", model=["model", 0])
         plan = plan_of(unchanged(other=stack, sampler=sampler(model=["other", 0]), **self.WORDS))
-        self.assertEqual((plan.guest_obstacle, plan.guest_inputs), ("", {"words"}))
-        self.assertEqual(plan.unlisted_node, "node other (OtherStack)")
+        self.assertEqual(plan.find_job(WorkerKind.CONFINED).guest_inputs, {"words"})
+        self.assertIn("runs node other (OtherStack) only on Linux", prompts.refuse_guest(plan, WorkerKind.UNCONFINED))

@@ -62,9 +62,9 @@ class Classes(unittest.TestCase):
 
         for feature in (boundary.Feature.MODELS, boundary.Feature.RECORDING):
             plan = plan_without(feature)
-            self.assertIn("cannot be replaced for an agent", plan.agent_obstacle)
-            self.assertEqual((bool(plan.targets), plan.direct_obstacle, plan.guest_obstacle), (True, "", ""))
-        self.assertIsNone(plan_without(boundary.Feature.NODE_OUTPUTS).output_plan)
+            self.assertIn("cannot be replaced for an agent", str(plan.split))
+            self.assertEqual((plan.needs_worker, prompts.refuse_guest(plan)), (True, ""))
+        self.assertIsNone(plan_without(boundary.Feature.NODE_OUTPUTS).find_job())
 
     def test_only_known_and_listed_nodes_run_early_in_comfyui(self):
         def list_pure(**options):

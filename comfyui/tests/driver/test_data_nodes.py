@@ -22,13 +22,12 @@ class Videos(unittest.TestCase):
         return plan_of(unchanged(video=video, encode=encode, sampler=sampler(latent_image=["encode", 0]), save=save))
 
     def test_a_child_loads_the_frames_and_needs_no_sound_that_is_only_saved(self):
-        plan = self.plan_with(0)
-        self.assertEqual((plan.inputs, plan.direct_obstacle, plan.shareable["video"]), ({}, "", {0}))
+        job = self.plan_with(0).find_job()
+        self.assertEqual((job.inputs, job.shareable["video"]), ({}, {0}))
 
     def test_comfyui_loads_a_video_whose_sound_a_sampler_needs(self):
-        plan = self.plan_with(1)
-        self.assertEqual((list(plan.inputs), plan.shareable["video"]), (["video"], {1}))
-        self.assertEqual((plan.direct_obstacle, plan.output_plan.inputs), ("", plan.inputs))
+        job = self.plan_with(1).find_job()
+        self.assertEqual((list(job.inputs), job.shareable["video"]), (["video"], {1}))
 
     def test_a_loader_runs_early_only_without_a_batch_or_a_url(self):
         self.assertEqual(
@@ -48,31 +47,34 @@ class OwnLoaders(unittest.TestCase):
     def test_checkpoints_with_an_image_encoder_move(self):
         for name in ("unCLIPCheckpointLoader", "ImageOnlyCheckpointLoader"):
             plan = plan_of(unchanged(model=node(name, ckpt_name="large.safetensors")))
-            self.assertEqual((plan.targets, plan.inputs, "model" in plan.moves), (("sampler", "decode"), {}, True))
+            self.assertLessEqual({"model", "sampler", "decode"}, plan.split.nodes)
+            self.assertIn("model", plan.split.moves)
 
     def test_comfyui_takes_the_jobs_encoding_of_an_image(self):
         """Its own would be rounded differently, so the sampling's key would differ."""
         loader = node("unCLIPCheckpointLoader", ckpt_name="large.safetensors")
         seen = node("CLIPVisionEncode", clip_vision=["model", 3])
-        self.assertIn("seen", plan_of(unchanged(model=loader, seen=seen, sampler=sampler(image=["seen", 0]))).adoptable)
+        plan = plan_of(unchanged(model=loader, seen=seen, sampler=sampler(image=["seen", 0])))
+        self.assertIn("seen", plan.find_job().adoptable)
 
-    def test_comfyui_sends_the_output_of_a_large_audio_encoder(self):
+    def test_a_worker_runs_a_large_audio_encoder_and_a_split_model_keeps_its_loader(self):
         encoder = node("AudioEncoderLoader", audio_encoder_name="large.safetensors")
         sound = node("AudioEncoderEncode", audio_encoder=["encoder", 0])
         plan = plan_of(unchanged(encoder=encoder, sound=sound, sampler=sampler(sound=["sound", 0])))
-        self.assertEqual((plan.targets, list(plan.inputs)), (("sampler", "decode"), ["sound"]))
+        self.assertIn("sound", plan.find_job().adoptable)
+        self.assertEqual(("sampler" in plan.split.nodes, "encoder" in plan.split.moves), (True, False))
 
     def test_a_conditioning_with_gligen_is_no_data(self):
         box = node("GLIGENTextBoxApply", conditioning_to=["text", 0], gligen_textbox_model=["gligen", 0])
         gligen = node("GLIGENLoader", gligen_name="box.safetensors")
         plan = plan_of(unchanged(gligen=gligen, box=box, sampler=sampler(positive=["box", 0])))
-        self.assertEqual((plan.inputs, plan.child_prompt["gligen"]), ({}, gligen))
+        self.assertEqual(("box" in plan.shareable, ("box", 0) in plan.objects), (False, True))
 
     def test_a_loader_may_have_an_input_called_name(self):
         loader = node("ModelPatchLoader", name="patch.safetensors")
         patch = node("ApplyPatch", model=["model", 0], patch=["file", 0])
         plan = plan_of(unchanged(file=loader, patch=patch, sampler=sampler(model=["patch", 0])))
-        self.assertEqual(plan.users_loaders["file"], loader)
+        self.assertEqual(plan.find_job().users_loaders["file"], loader)
 
 
 class Failures(Script):
@@ -97,7 +99,7 @@ class Failures(Script):
         digest = self.state.running.item.plan.digests["upload"]
         self.report(events.OutputsHeld({digest: Held([["latent"]], frozenset([0]))}))
         self.assertEqual((self.job.item.id, self.job.cut.sent), ("1", ["upload"]))
-        self.assertIn("node upload (OtherUpload) fails", self.job.plan.inputs["upload"])
+        self.assertIn("node upload (OtherUpload) fails", str(self.job.own_plan.inputs["upload"]))
 
     def test_another_upload_gets_no_failing_job_and_the_tab_names_the_list(self):
         self.fail_job(["second", "third"])
@@ -109,13 +111,13 @@ class Failures(Script):
             with self.subTest(arguments):
                 self.setUp()
                 self.fail_job(["canvas"], **arguments)
-                self.assertEqual(self.state.window[0].plan.inputs, {})
+                self.assertEqual(self.state.window[0].plan.input_sockets, {})
 
     def test_a_child_tries_again_after_the_node_has_failed_in_comfyui_too_or_on_request(self):
         for reset in (lambda: self.end(is_success=False), lambda: self.post(events.RetryRequested())):
             self.setUp()
             self.fail_job(["canvas"])
-            self.assertEqual(list(self.state.window[0].plan.inputs), ["upload"])
+            self.assertEqual(list(self.state.window[0].plan.input_sockets), ["upload"])
             reset()
             self.tick()
-            self.assertEqual(self.state.window[0].plan.inputs, {})
+            self.assertEqual(self.state.window[0].plan.input_sockets, {})

@@ -36,10 +36,10 @@ class StoredProofs(unittest.TestCase):
         self.enterContext(mock.patch.object(version_keys, "digest_numbers", return_value={}))
         self.enterContext(mock.patch.object(version_repeats, "find_difference", return_value=""))
         self.enterContext(mock.patch.object(guest_versions, "log"))
-        self.job = mock.Mock(spec_set=["gpu", "has_equal_gpu", "has_output_plan", "own_plan", "plan", "purpose"])
+        self.job = mock.Mock(spec_set=["gpu", "has_equal_gpu", "own_plan", "plan", "purpose"])
         self.job.configure_mock(has_equal_gpu=False, purpose=mock.Mock(spec=Purpose))
         self.job.plan.configure_mock(version_key=KEY, missing_files=())
-        self.job.own_plan.loaders = {"sampler": frozenset()}
+        self.job.own_plan.samplers = {"sampler"}
 
     def repeat(self, *lines):
         """Returns the summary of a repeat's failure, or ""."""

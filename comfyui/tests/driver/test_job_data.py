@@ -102,16 +102,15 @@ class Prepared(Script):
         with mock.patch.object(copies, "CopyStarter") as starter, mock.patch.object(copies, "read_progress") as read:
             early_copies = EarlyCopies()
             early_copies.follow(0.0, [(plan, "attic/cuda:1")], [])
-        starter().start.assert_called_once_with(plan.child_prompt, "attic")
+        starter().start.assert_called_once_with(plan.split.replacements, "attic")
         self.assertEqual(early_copies.progress, (read.return_value,))
 
 
 class DirectObstacles(unittest.TestCase):
     def test_ram_that_holds_the_models_only_once_names_the_largest_loader(self):
         plan = plan_of(unchanged(clip=node("CLIPLoader", clip_name="t5.safetensors", type="flux")))
-        job = Job(
-            1, Queued("", 0, {}, plan, {}), plan.cut(lambda _: False), "den/cuda:1", Purpose.QUEUED, "", mock.Mock()
-        )
+        cut = plan.find_job().cut(lambda _: False)
+        job = Job(1, Queued("", 0, {}, plan, {}), cut, "den/cuda:1", Purpose.QUEUED, "", mock.Mock())
         job.pace.change = Change.FILES
         self.enterContext(
             mock.patch.object(files, "measure_models", lambda *nodes: sum(map(CATALOG.measure_models, nodes)))
@@ -135,7 +134,7 @@ class Data(unittest.TestCase):
         self.assertIsNot(cache.encode([[text]], "")[1], first[1])
 
     def test_file_whose_copies_differ_is_not_substituted(self):
-        nodes = plan_of(unchanged()).child_prompt
+        nodes = plan_of(unchanged()).split.replacements
         checked = {("vae", "ae.safetensors"): {"warning": ""}}
         self.enterContext(mock.patch.object(endpoint_state.cluster, "_checked", checked))
         files.check_copies(nodes)

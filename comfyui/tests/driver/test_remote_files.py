@@ -33,7 +33,7 @@ from comfyui.lookahead.executor import loaded_files, missing_files, omitted_file
 from comfyui.node_classes import loaders
 from comfyui.nodes import wait_for_files
 from comfyui.prompts import graph, moves, planner
-from comfyui.prompts.plan import Mode
+from comfyui.prompts.plan import Mode, WorkerKind
 
 ON = {"distorch.useOtherPCs": True, "distorch.route": "automatic"}
 AE = "ae.safetensors"
@@ -218,9 +218,9 @@ class Plans(Laptop):
         self.refresh(f"vae/sub/{AE}", "text_encoders/large_t5.safetensors")
         self.write_local("text_encoders/large_t5.safetensors")
         plan = self.plan(unchanged(vae=node("VAELoader", vae_name=f"sub\\{AE}")))
-        self.assertEqual((plan.remote_files, set(plan.moves)), ({f"sub\\{AE}": ("attic",)}, {"model", "clip", "vae"}))
-        self.assertEqual(plan.direct_obstacle, f"sub\\{AE} is only on attic")
-        self.assertEqual(plan.moves["vae"].node["inputs"]["vae_name"], f"sub/{AE}")
+        self.assertEqual((plan.remote_files, set(plan.movable)), ({f"sub\\{AE}": ("attic",)}, {"model", "clip", "vae"}))
+        self.assertEqual(str(plan.jobs[WorkerKind.LOCAL]), f"sub\\{AE} is only on attic")
+        self.assertEqual(plan.split.moves["vae"].node["inputs"]["vae_name"], f"sub/{AE}")
 
     def test_a_check_needs_comfyuis_own_image(self):
         self.refresh(f"vae/{AE}")
@@ -231,14 +231,14 @@ class Plans(Laptop):
         self.refresh("loras/a.sft")
         lora = node("LoraLoader", model=["model", 0], lora_name="a.sft")
         plan = self.plan(unchanged(lora=lora, sampler=sampler(model=["lora", 0])))
-        self.assertEqual((plan.remote_files, plan.direct_obstacle), ({}, "a.sft is only on attic"))
+        self.assertEqual((plan.remote_files, str(plan.jobs[WorkerKind.LOCAL])), ({}, "a.sft is only on attic"))
 
     def test_a_node_outside_the_job_gets_the_clusters_model(self):
         self.refresh(f"vae/{AE}")
         preview = node("VAEDecode", vae=["vae", 0])
         prompt = unchanged(preview=preview, save=node("Save", images=["decode", 0], more=["preview", 0]))
         plan = self.plan(prompt)
-        placement = substitution.Placement("attic", (), frozenset(plan.child_prompt))
+        placement = substitution.Placement("attic", (), plan.split.nodes)
         result = substitution.substitute(prompt, plan, placement, (), 0).nodes
         needed = {result[name]["class_type"] for name in graph.ancestors(result, ["save"])}
         self.assertEqual(needed & {"VAELoader", "DistorchLoadVAE"}, {"DistorchLoadVAE"})

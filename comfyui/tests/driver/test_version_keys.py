@@ -20,7 +20,7 @@ from comfyui.lookahead.driver import stored_proofs
 from comfyui.lookahead.driver.planning import functions, version_keys
 from comfyui.lookahead.driver.processes import guest_versions
 from comfyui.lookahead.protocol import guest
-from comfyui.prompts.plan import NodeClass, Plan
+from comfyui.prompts.plan import JobPlan, NodeClass
 
 
 class Sample(nodes.Node):
@@ -39,7 +39,7 @@ def make_key(word: Any = "a", is_pure: bool = True, sent: tuple[str, ...] = ("pi
     prompt["mask"] = {"class_type": "Mask", "inputs": {}}
     classes = {"pick": NodeClass(("STRING",), is_pure=True), "word": NodeClass(("STRING",), is_pure=is_pure)}
     classes["mask"] = NodeClass(("MASK", "MASK"))
-    plan = Plan(child_prompt=prompt, targets=("1",), classes=classes, guest_inputs=frozenset(sent))
+    plan = JobPlan(child_prompt=prompt, targets=("1",), classes=classes, guest_inputs=frozenset(sent))
     with mock.patch.dict(nodes.NODE_CLASS_MAPPINGS, Sample=Sample):
         return version_keys.make_key(plan)
 

@@ -192,8 +192,9 @@ class CacheKeys(unittest.TestCase):
             sampler=sampler(model=["patch", 0]),
         )
         plan = plan_of(nodes)
-        in_job = frozenset(plan.child_prompt)
-        placement = substitution.Placement("attic", (), in_job, keeps_loaders=True, adoptable=plan.adoptable)
+        job = plan.find_job()
+        in_job = frozenset(job.child_prompt)
+        placement = substitution.Placement("attic", (), in_job, keeps_loaders=True, adoptable=job.adoptable)
         built = substitution.substitute(nodes, plan, placement, (), 0)
         self.assertEqual((built.separate, built.moved), ({"text", "patch"}, set()))
         self.assertEqual({name for name in nodes if built.nodes[name] != nodes[name]}, {"text", "patch"})

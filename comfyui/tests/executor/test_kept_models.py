@@ -48,7 +48,7 @@ class AlternatingModels(Script):
             cache = types.SimpleNamespace(cache_key_set=keys, get_local=lambda node_id: None)
             turn = Turn(self, substituter, Keys(self.tracker), None, RunningPrompt(item, mock.Mock()), cache)
             held = getattr(turn.prepare(), "cache_keys", {}).values()
-            self.assertLessEqual({node_id for node_id, _ in held}, set(item.plan.moves))
+            self.assertLessEqual({node_id for node_id, _ in held}, set(item.plan.movable))
             kept.append("".join(model for node_id, model in held if node_id == "model"))
             turn.end()
             self.end()
@@ -77,7 +77,7 @@ class AlternatingModels(Script):
         lora = node("LoraLoader", model=["model", 0], clip=["clip", 0], lora_name="style.safetensors")
         stack = node("OtherStack", model=["lora", 0], clip=["clip", 0])
         plan = self.take_prompt(self.prompt(1, lora=lora, stack=stack, sampler=sampler(model=["stack", 0]))).plan
-        self.assertEqual(_list_model_nodes(plan), {*plan.moves, "lora"})
+        self.assertEqual(_list_model_nodes(plan), {*plan.movable, "lora"})
 
     def test_nothing_stays_without_another_gpu(self):
         self.household = Household()
@@ -88,12 +88,12 @@ class MissedJob(unittest.TestCase):
     def test_comfyuis_encoding_is_not_taken_for_the_next_jobs(self):
         prompt = unchanged()
         item = Queued("", 0, prompt, plan_of(prompt), {})
-        nodes = frozenset(item.plan.child_prompt)
+        nodes = item.plan.split.nodes
         placement = Placement("attic", (), nodes, keeps_loaders=True, adoptable=frozenset({"text", "sampler"}))
         substituter = Substituter()
         texts = []
         for has_missed in (False, True, False):
-            found = substituter.substitute(item, item.plan, placement)
+            found = substituter.substitute(item, placement)
             texts.append(found.nodes["text"])
             substituter.record(item.plan, found, has_missed, mock.Mock())
         self.assertEqual([text == texts[0] for text in texts], [True, True, False])

@@ -1,17 +1,17 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Which nodes a child runs, and which prompt ComfyUI runs with the cluster's loaders."""
+"""Which nodes use a split model, and which prompt ComfyUI runs with the cluster's loaders."""
 
 import copy
 import unittest
 
-from prompts import node, plan_of, prompt, sampler, unchanged
+from prompts import node, plan_of, prompt, refuse_guest, sampler, unchanged
 
 from comfyui.lookahead.core.actions import Placement
 from comfyui.lookahead.executor import substitution
 from comfyui.prompts import graph, moves
-from comfyui.prompts.plan import INPUT_NODE, Mode
+from comfyui.prompts.plan import Mode
 
 # The agent cannot load these files.
 LOCAL_CLIP = node("CLIPLoader", clip_name="large_t5.ckpt")
@@ -27,12 +27,11 @@ def classes(nodes):
 
 
 def assert_only_outputs(test, found, reason):
-    """Asserts that only the job of its output_plan takes a plan, and that it replaces no loader."""
-    test.assertIn(reason, found.agent_obstacle)
-    test.assertIn("may not run for another PC", found.output_plan.guest_obstacle)
-    test.assertEqual(found.guest_obstacle, found.output_plan.guest_obstacle)
-    test.assertTrue(found.has_unknown_work and found.output_plan.targets)
-    test.assertEqual({move.node for move in found.moves.values()}, {None})
+    """Asserts that only a child on this PC takes a plan, and that it replaces no loader."""
+    test.assertIn(reason, str(found.split))
+    test.assertIn("may not run for another PC", refuse_guest(found))
+    test.assertTrue(found.needs_worker and found.find_job().has_unknown_work)
+    test.assertEqual({move.node for move in found.movable.values()}, {None})
 
 
 def second_stage(**changes):
@@ -45,19 +44,14 @@ def second_stage(**changes):
 
 
 class Plans(unittest.TestCase):
-    def test_child_encodes_samples_and_decodes(self):
-        found = plan()
-        self.assertEqual((found.targets, found.inputs, found.obstacle), (("sampler", "decode"), {}, ""))
-        self.assertEqual(set(found.child_prompt), {"model", "clip", "vae", "text", "sampler", "decode"})
+    def test_cluster_encodes_samples_and_decodes(self):
+        found = plan().split
+        self.assertEqual((found.nodes, found.left_out), ({"model", "clip", "vae", "text", "sampler", "decode"}, None))
 
     def test_local_models_stay_in_comfyui(self):
-        found = plan(clip=LOCAL_CLIP, vae=LOCAL_VAE)
-        self.assertEqual(found.targets, ("sampler",))
-        self.assertEqual(
-            classes(found.child_prompt), {"model": moves.MODEL_LOADER, "text": INPUT_NODE, "sampler": "KSampler"}
-        )
-        self.assertEqual(found.cut(lambda _: False).missing, ["text"])
-        self.assertEqual(found.cut("text".__eq__)[2:], (["text"], []))
+        found = plan(clip=LOCAL_CLIP, vae=LOCAL_VAE).split
+        self.assertEqual(classes(found.replacements), {"model": moves.MODEL_LOADER})
+        self.assertEqual(found.nodes & {"sampler", "decode"}, {"sampler"})
 
     def test_any_loader_of_loras_accepts_a_local_encoder(self):
         found = plan(
@@ -65,16 +59,12 @@ class Plans(unittest.TestCase):
             lora=node("OtherStack", model=["model", 0], clip=["clip", 0]),
             text=node("CLIPTextEncode", clip=["lora", 1]),
             sampler=sampler(model=["lora", 0]),
-        )
-        self.assertEqual((list(found.inputs), found.child_prompt["clip"]), (["text"], LOCAL_CLIP))
-        self.assertEqual(found.direct_obstacle, "node clip (CLIPLoader) loads a model in ComfyUI")
+        ).split
+        self.assertEqual((found.nodes >= {"lora", "sampler"}, "clip" in found.moves), (True, False))
 
-    def test_child_loads_only_a_small_model_between_samplers(self):
-        small = plan(**second_stage(vae=LOCAL_VAE))
-        self.assertEqual((small.targets, small.obstacle), (("sampler", "second"), ""))
-        large = plan(**second_stage(vae=node("VAELoader", vae_name="large.ckpt")))
-        self.assertEqual(large.targets, ("sampler",))
-        self.assertIn("node vae (VAELoader) loads large.ckpt", large.obstacle)
+    def test_local_model_between_samplers_is_no_obstacle(self):
+        found = plan(**second_stage(vae=node("VAELoader", vae_name="large.ckpt"))).split
+        self.assertEqual((found.nodes >= {"sampler", "second"}, found.left_out), (True, None))
 
     def test_unknown_nodes_need_no_list(self):
         found = plan(
@@ -85,9 +75,7 @@ class Plans(unittest.TestCase):
             detailer=node("OtherDetailer", image=["decode", 0], pipe=["pipe", 0]),
             save=node("Save", images=["detailer", 0]),
         )
-        self.assertEqual(
-            (set(found.loaders), found.targets[-1], found.inputs), ({"sampler", "detailer"}, "detailer", {})
-        )
+        self.assertEqual((set(found.loaders), "detailer" in found.split.nodes), ({"sampler", "detailer"}, True))
 
     def test_pipe_with_a_seed_is_no_sampler(self):
         def plan_with(**settings):
@@ -96,45 +84,42 @@ class Plans(unittest.TestCase):
                 unchanged(seed=node("PrimitiveInt", value=1), context=context, sampler=sampler(model=["context", 1]))
             )
 
-        self.assertEqual((plan_with().targets, list(plan_with().loaders)), (("sampler", "decode"), ["sampler"]))
+        self.assertEqual(("decode" in plan_with().split.nodes, list(plan_with().loaders)), (True, ["sampler"]))
         assert_only_outputs(self, plan_with(steps=4), "passes its model on")
 
     def test_api_node_never_runs_ahead(self):
         before = {"paid": node("Service"), "encode": node("VAEEncode", pixels=["paid", 0], vae=["vae", 0])}
-        found = plan(**before, sampler=sampler(latent_image=["encode", 0]))
-        self.assertEqual(found.inputs, {"paid": "node paid (Service) calls a web service"})
-        self.assertEqual(found.cut(lambda _: False, ["paid"]).targets, [])
-        between = plan(**second_stage(paid=node("Service", image=["decode", 0]), encode=before["encode"]))
-        self.assertEqual(
-            (between.targets, between.obstacle), (("sampler", "decode"), "node paid (Service) calls a web service")
-        )
-        self.assertNotIn("Service", [*classes(found.child_prompt).values(), *classes(between.child_prompt).values()])
+        found = plan_of(unchanged(**before, sampler=sampler(latent_image=["encode", 0]))).find_job()
+        self.assertEqual(str(found.inputs["paid"]), "node paid (Service) calls a web service")
+        self.assertEqual(found.cut(lambda _: False, ["paid"]).targets, ["text"])
+        between = plan_of(unchanged(**second_stage(paid=node("Service", image=["decode", 0]), encode=before["encode"])))
+        job = between.find_job()
+        self.assertEqual((job.samplers, str(job.left_out)), ({"sampler"}, "node paid (Service) calls a web service"))
+        self.assertEqual((between.split.left_out, "second" in between.split.nodes), (job.left_out, False))
+        self.assertNotIn("Service", [*classes(found.child_prompt).values(), *classes(job.child_prompt).values()])
 
-    def test_obstacle_names_the_node(self):
-        patch = {
-            "file": node("ModelPatchLoader", name="large.ckpt"),
-            "patch": node("ApplyPatch", model=["model", 0], patch=["file", 0]),
-        }
-        found = plan(**patch, sampler=sampler(model=["patch", 0]))
-        self.assertEqual(found.targets, ())
-        self.assertIn("node file (ModelPatchLoader) loads large.ckpt", found.obstacle)
+    def test_node_that_builds_a_model_from_large_files_gets_comfyuis_model(self):
+        patch = node("ApplyPatch", model=["model", 0], name="large.ckpt")
+        found = plan(patch=patch, sampler=sampler(model=["patch", 0]))
+        self.assertEqual(str(found.refusal), "node patch (ApplyPatch) loads a model in ComfyUI")
 
     def test_disabled_branch_is_not_in_the_job(self):
-        found = plan(
+        nodes = unchanged(
             on=node("PrimitiveBoolean", value=False),
             enhancer=node("TextGenerate", clip=["clip", 0]),
             switch=node("ComfySwitchNode", switch=["on", 0], on_false="a lighthouse", on_true=["enhancer", 0]),
             text=node("CLIPTextEncode", clip=["clip", 0], text=["switch", 0]),
         )
-        self.assertEqual((found.inputs, "enhancer" in found.child_prompt), ({}, False))
+        self.assertNotIn("enhancer", plan_of(nodes).find_job().child_prompt)
 
-    def test_child_lets_an_unknown_switch_choose_its_sampler(self):
-        found = plan(switch=node("OtherSwitch", a=["decode", 0]), save=node("Save", images=["switch", 0]))
-        self.assertEqual((found.targets, set(found.loaders)), (("switch",), {"sampler"}))
+    def test_sampler_behind_an_unknown_switch_moves(self):
+        found = plan_of(unchanged(switch=node("OtherSwitch", a=["decode", 0]), save=node("Save", images=["switch", 0])))
+        self.assertEqual((found.find_job().targets, set(found.loaders)), (("switch",), {"sampler"}))
+        self.assertLessEqual({"sampler", "decode"}, found.split.nodes)
 
     def test_local_diffusion_model_is_left_alone_without_the_switch(self):
         found = plan_of(unchanged(), Mode.EXPLICIT)
-        self.assertEqual((found.is_empty, found.obstacle), (True, ""))
+        self.assertEqual((found.is_empty, found.refusal), (True, None))
 
     def test_key_and_kind(self):
         usual, seed, steps = plan(), plan(sampler=sampler(seed=2)), plan(sampler=sampler(steps=8))
@@ -163,7 +148,7 @@ class Moves(unittest.TestCase):
     def test_all_loaders_move_and_compare_their_files(self):
         nodes = plan_of(
             unchanged(model=node("UNETLoader", unet_name="flux\\large.safetensors", weight_dtype="default"))
-        ).child_prompt
+        ).split.replacements
         self.assertEqual(classes(nodes), classes({name: prompt()[name] for name in nodes}))
         self.assertEqual(
             nodes["clip"]["inputs"], {"clip_name1": "large_t5.safetensors", "type": "flux", "compare_files": True}
@@ -203,31 +188,27 @@ class Moves(unittest.TestCase):
             (["name", 0], "gets its input unet_name from another node"),
         ):
             found = plan_of(unchanged(model=node("UNETLoader", unet_name=file), name=node("OtherWildcards")))
-            self.assertEqual(found.child_prompt["model"], node("UNETLoader", unet_name=file))
-            self.assertEqual("name" in found.child_prompt, file != "large.ckpt")
-            self.assertIn(f"node model (UNETLoader) {text}", found.agent_obstacle)
-            self.assertIn("is a pickle file of over" if file == "large.ckpt" else text, found.guest_obstacle)
+            self.assertEqual(found.find_job().child_prompt["model"], node("UNETLoader", unet_name=file))
+            self.assertEqual("name" in found.find_job().child_prompt, file != "large.ckpt")
+            self.assertIn(f"node model (UNETLoader) {text}", str(found.split))
+            self.assertIn("is a pickle file of over" if file == "large.ckpt" else text, refuse_guest(found))
 
     def test_agent_keeps_a_workflow_in_which_only_the_vae_stays(self):
         found = plan_of(unchanged(vae=node("VAELoader", vae_name="ae.pt")))
-        self.assertEqual((found.targets, found.agent_obstacle), (("sampler",), ""))
+        self.assertEqual(found.split.nodes & {"sampler", "decode"}, {"sampler"})
 
     def test_workflow_with_our_diffusion_loader_keeps_its_other_loaders_and_gets_no_job(self):
         found = plan_of(prompt(clip=LOCAL_CLIP))
-        self.assertEqual((found.mode, found.moves, found.targets, found.obstacle), (Mode.EXPLICIT, {}, (), ""))
+        self.assertEqual((found.mode, found.movable, found.can_move, found.refusal), (Mode.EXPLICIT, {}, False, None))
 
     def test_other_pc_encodes_its_texts_itself(self):
-        self.assertIn("text", plan().shareable)
-        self.assertEqual(set(plan_of(unchanged()).shareable), {"sampler", "decode"})
+        self.assertEqual(set(plan_of(unchanged()).find_job().shareable), {"sampler", "decode"})
 
 
 class Substitutions(unittest.TestCase):
-    def substitute(self, nodes, sent=(), without=(), previous=None, mode=Mode.OTHER_PCS, is_forced=False):
+    def substitute(self, nodes, without=(), previous=None, mode=Mode.OTHER_PCS, is_forced=False):
         found, before = plan_of(nodes, mode), copy.deepcopy(nodes)
-        cut = found.cut(set(sent).__contains__)
-        on_cluster = frozenset(
-            n for n, value in cut.prompt.items() if value["class_type"] != INPUT_NODE and n not in without
-        )
+        on_cluster = found.split.nodes.difference(without)
         placement = Placement("attic", ("den",), on_cluster, is_forced)
         made = substitution.substitute(
             nodes, found, placement, set(found.digests.values()) if previous is None else previous, 0
@@ -252,24 +233,13 @@ class Substitutions(unittest.TestCase):
     def test_chosen_pc_samples_although_comfyui_has_the_image(self):
         self.assertLessEqual({"sampler", "decode", "save"}, self.substitute(unchanged(), is_forced=True)[0].separate)
 
-    def test_fixed_sampler_gets_no_text_from_the_other_pc(self):
-        for changes, sent, last in (
-            (second_stage(), ["encode"], "encode"),
-            ({"second": sampler(seed=2), "show": node("Save", latent=["second", 0])}, ["sampler", "decode"], "save"),
-        ):
-            made, found = self.substitute(unchanged(**changes), sent=sent)
-            self.assert_local(made, last)
-            self.assertEqual(
-                (made.moved, found.cut(sent.__contains__).targets), ({"model", "clip", "text", "second"}, ["second"])
-            )
-
     def test_encoder_generates_text_in_comfyui(self):
         nodes = unchanged(
             enhancer=node("TextGenerate", clip=["clip", 0]),
             text=node("CLIPTextEncode", clip=["clip", 0], text=["enhancer", 0]),
         )
         for mode in (Mode.OTHER_PCS, Mode.SHARED):
-            made, _ = self.substitute(nodes, sent=["enhancer"], mode=mode)
+            made, _ = self.substitute(nodes, mode=mode)
             self.assert_local(made, "enhancer")
         self.assertEqual(set(made.copies), {"clip"}, "ComfyUI may drop the other models of a shared workflow")
 
@@ -283,7 +253,7 @@ class Substitutions(unittest.TestCase):
         cases = ((looping, Mode.OTHER_PCS, "begins a loop"), (piping, Mode.SHARED, "passes its model on"))
         for changes, mode, text in cases:
             found = plan_of(unchanged(**changes), mode)
-            self.assertEqual((found.targets, text in found.obstacle), ((), True))
+            self.assertIn(text, str(found.refusal))
 
     def test_sampler_that_takes_its_model_from_a_latent_keeps_comfyui_loaders(self):
         def plan_with(**inputs):
@@ -292,7 +262,7 @@ class Substitutions(unittest.TestCase):
             )
 
         complete = plan_with(model=["model", 0], positive=["text", 0])
-        self.assertEqual((complete.targets, complete.agent_obstacle), (("sampler", "second"), ""))
+        self.assertLessEqual({"sampler", "second"}, complete.split.nodes)
         for found in (plan_with(), plan_with(model=["model", 0])):  # The latent's conditioning may hold a ControlNet.
             assert_only_outputs(self, found, "takes its model from a latent")
 

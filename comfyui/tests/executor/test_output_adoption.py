@@ -34,8 +34,8 @@ def make_adoption(conditions, result, is_guest):
     """Returns the adoption of a job whose node "upscale" has ended."""
     job = mock.Mock(is_guest=is_guest, gpu="attic")
     job.cut.configure_mock(prompt={"upscale": {}}, sent=[])
-    job.own_plan.configure_mock(samplers=(), loaders={}, missing_files=())
-    job.plan.loaders = {}
+    job.plan.configure_mock(samplers=(), loaders={}, missing_files=())
+    job.own_plan.samplers = ()
     job.item.prompt = {"upscale": {"class_type": "Upscale", "inputs": {}}}
     read = {results.name_conditions("upscale"): conditions}.get
     sent = mock.Mock(read=read, read_result={"upscale": result}.get, is_left_out=lambda _: False)

@@ -10,7 +10,8 @@ from unittest import mock
 import prompts
 from prompts import node, sampler
 
-from comfyui.prompts.plan import Mode, NodeClass
+from comfyui.lookahead.driver.planning import version_keys
+from comfyui.prompts.plan import NO_JOB, Mode, NodeClass
 
 SHORT = 10
 LONG = 100
@@ -32,6 +33,18 @@ def add_sampler_with_patch(nodes, name, last):
     nodes[name] = sampler(model=[f"{name} patch", 0], latent_image=[last, 0])
 
 
+def add_sampler_with_linked_menu(nodes, name, last):
+    earlier = f"{last} choice"
+    nodes[f"{name} choice"] = node("OtherText", text=[earlier, 0] if earlier in nodes else "euler")
+    nodes[name] = sampler(latent_image=[last, 0], sampler_name=[f"{name} choice", 0])
+
+
+def add_refused_upscaler(nodes, name, last):
+    nodes[f"{name} upscaler"] = node("OtherDetailer", image=[last, 0], ckpt_name="a.onnx")
+    nodes["save"]["inputs"][name] = [f"{name} upscaler", 0]
+    nodes[name] = sampler(latent_image=[last, 0])
+
+
 def count_calls(add_link, length, mode):
     nodes, last = prompts.unchanged() if mode is Mode.OTHER_PCS else prompts.prompt(), "sampler"
     for index in range(1, length):
@@ -42,20 +55,23 @@ def count_calls(add_link, length, mode):
     sys.setprofile(lambda frame, event, argument: events.append(event))
     try:
         plan = prompts.plan_of(nodes, mode)
-        cut = plan.cut(lambda _: False, unavailable=["absent"])
+        job = plan.find_job() or NO_JOB
+        job.cut(lambda _: False, unavailable=["absent"])
+        version_keys.make_key(job)
     finally:
         sys.setprofile(earlier)
-    return events.count("call") + events.count("c_call"), plan, cut
+    return events.count("call") + events.count("c_call"), plan
 
 
 class Chains(unittest.TestCase):
     def test_ten_times_the_samplers_take_ten_times_the_calls(self):
         self.enterContext(mock.patch.dict(prompts.CLASSES, ImagePatch=NodeClass(("MODEL",))))
-        for add_link in (add_sampler, add_sampler_with_switch, add_sampler_with_patch):
+        adders = (add_sampler_with_switch, add_sampler_with_patch, add_sampler_with_linked_menu, add_refused_upscaler)
+        for add_link in (add_sampler, *adders):
             for mode in (Mode.OTHER_PCS, Mode.EXPLICIT):
                 with self.subTest(add_link.__name__, mode=mode):
-                    few, _, _ = count_calls(add_link, SHORT, mode)
-                    many, plan, cut = count_calls(add_link, LONG, mode)
+                    few, _ = count_calls(add_link, SHORT, mode)
+                    many, plan = count_calls(add_link, LONG, mode)
                     self.assertEqual(len(plan.samplers), LONG)
-                    self.assertTrue(cut.targets, plan.obstacle)
+                    self.assertEqual(plan.can_move, mode is Mode.OTHER_PCS, plan.refusal)
                     self.assertLess(many / few, MAX_GROWTH)

@@ -143,8 +143,8 @@ class Patches(unittest.TestCase):
 
     def test_lora_on_fp8_weights_needs_comfyuis_own_code(self):
         plan = self.plan("LoraLoaderModelOnly", "fp8_e5m2")
-        self.assertEqual(plan.child_prompt["model"]["inputs"]["weight_dtype"], "fp8_e5m2")
-        self.assertRegex(plan.agent_obstacle, r"node model \(UNETLoader\) .* random numbers .* weight_dtype fp8_e5m2")
+        self.assertEqual(plan.find_job().child_prompt["model"]["inputs"]["weight_dtype"], "fp8_e5m2")
+        self.assertRegex(str(plan.split), r"node model \(UNETLoader\) .* random numbers .* weight_dtype fp8_e5m2")
         others = {
             "LoraLoaderModelOnly": "default",
             "LoraLoaderBypassModelOnly": "fp8_e5m2",
@@ -152,23 +152,23 @@ class Patches(unittest.TestCase):
         }
         for name, weight_dtype in others.items():
             plan = self.plan(name, weight_dtype)
-            self.assertEqual((bool(plan.targets), plan.agent_obstacle), (True, ""))
+            self.assertIn("sampler", plan.split.nodes)
 
     def test_only_a_local_job_with_node_outputs_merges_with_a_replaced_method(self):
         host = moves.Host(find_wrapper=lambda code: "a pack" if code == moves.MERGE_METHOD else "")
         merging = self.plan("LoraLoaderModelOnly", "default", host, "large.ckpt")
-        self.assertTrue(merging.has_unknown_work and merging.agent_obstacle and merging.guest_obstacle)
-        self.assertEqual(merging.child_prompt, merging.output_plan.child_prompt)
+        self.assertTrue(merging.find_job().has_unknown_work and merging.needs_worker and prompts.refuse_guest(merging))
         other = self.plan("ModelSamplingFlux", "default", host, "large.ckpt")
-        self.assertEqual((other.targets, other.has_unknown_work), (("sampler", "decode"), False))
+        self.assertEqual((other.find_job().samplers, other.find_job().has_unknown_work), ({"sampler"}, False))
 
     def test_replaced_method_of_the_patcher_counts_only_with_a_lora(self):
         host = moves.Host(find_wrapper=lambda name: "fast-merge" if name == moves.MERGE_METHOD else "")
         merging = self.plan("LoraLoaderModelOnly", "default", host)
-        self.assertIn("through code of fast-merge", merging.agent_obstacle)
-        self.assertEqual((merging.guest_obstacle, merging.has_unknown_work), (merging.agent_obstacle, True))
+        self.assertIn("through code of fast-merge", str(merging.split))
+        self.assertEqual(prompts.refuse_guest(merging), str(merging.split))
+        self.assertTrue(merging.find_job().has_unknown_work)
         other = self.plan("ModelSamplingFlux", "default", host)
-        self.assertEqual((other.targets, other.agent_obstacle), (("sampler", "decode"), ""))
+        self.assertLessEqual({"sampler", "decode"}, other.split.nodes)
 
 
 class ForbiddenPatches(test_recorded.WithBothForms):

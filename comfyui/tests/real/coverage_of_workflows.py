@@ -52,17 +52,15 @@ LABELS.read_string((HERE / "costly_nodes.ini").read_text(encoding="utf-8"))
 
 class PC(NamedTuple):
     name: str
-    is_guest: bool = True
+    worker: str  # The name of a WorkerKind.
     has_packs: bool = True  # It has the sender's node packs.
-    allows_all_nodes: bool = False
-    confines_reads: bool = True
 
 
 PCS = (
-    PC("same-pc", is_guest=False),
-    PC("packs-and-consent", allows_all_nodes=True),
-    PC("without-packs", has_packs=False),
-    PC("windows-without-consent", confines_reads=False),
+    PC("same-pc", "LOCAL"),
+    PC("packs-and-consent", "CONSENTING"),
+    PC("without-packs", "CONFINED", has_packs=False),
+    PC("windows-without-consent", "UNCONFINED"),
 )
 
 
@@ -135,27 +133,11 @@ def make_plan(prompt, outputs, known):
     return planner.make_plan(prompt, outputs, known, planner.Mode.OTHER_PCS, failing=set(LABELS["services"]))
 
 
-def explain_refusal(job, pc):
-    """Returns why a PC's worker refuses the nodes of a plan, or "". It follows filters.check_guests_nodes."""
-    if not pc.is_guest:
-        return ""
-    if job.guest_obstacle or pc.allows_all_nodes:
-        return job.guest_obstacle
-    if job.consent_node:
-        return f"{job.consent_node} needs {'consent to all nodes' if pc.has_packs else 'its pack and consent'}"
-    return f"{job.unlisted_node} is not listed" if job.unlisted_node and not pc.confines_reads else ""
-
-
 def choose_job(plan, pc):
-    """Returns the plan of a PC's job, and why it gets none or "". It follows State.find_output_plan."""
-    if not plan.targets:
-        return plan, plan.obstacle or "no sampler has a diffusion model that can move"
-    for_samplers = plan.direct_obstacle or explain_refusal(plan, pc)
-    if plan.output_plan is None:
-        return plan, for_samplers
-    for_outputs = explain_refusal(plan.output_plan, pc)
-    prefers_samplers = for_outputs or pc.is_guest and not pc.allows_all_nodes
-    return (plan, "") if prefers_samplers and not for_samplers else (plan.output_plan, for_outputs)
+    """Returns the plan of a PC's job or None, and why it gets none or ""."""
+    worker = planner.WorkerKind[pc.worker]
+    job = plan.find_job(worker)
+    return job, "" if job else str(plan.jobs[worker])
 
 
 def reads_input(node, known):
@@ -173,25 +155,27 @@ def find_obstacle(workflow, pc):
     for node in prompt.values():
         if HAS_NEW_INPUTS and reads_input(node, known):
             node["inputs"]["changed"] = True
-    first, _ = choose_job(make_plan(found.prompt, found.outputs, known), pc)
-    second, refusal = choose_job(make_plan(prompt, found.outputs, known), pc)
+    first = make_plan(found.prompt, found.outputs, known)
+    second = make_plan(prompt, found.outputs, known)
+    job, refusal = choose_job(second, pc)
     if refusal:
         return refusal
     cached = set(first.digests.values())
-    cut = second.cut(lambda node: second.digests[node] in cached and node not in second.sampled)
+    cut = job.cut(lambda node: second.digests[node] in cached and node not in second.sampled)
     enabled = graph.drop_disabled_branches(prompt)
     for node in graph.ancestors(enabled, cut.missing, lambda node: second.digests[node] in cached):
         if second.digests[node] not in cached and not second.classes[node].is_pure:
             return f"{graph.describe_node(prompt, node)} must run before a model in ComfyUI"
     for node in sorted(set(found.samplers) & set(graph.ancestors(enabled, found.outputs))):
-        if not is_in_job(prompt, second, node):
-            return second.obstacle or f"{graph.describe_node(prompt, node)} is not in the job"
-    return next(list_pickles(prompt, second, pc), "")
+        if not is_in_job(prompt, job, node):
+            return str(job.left_out or f"{graph.describe_node(prompt, node)} is not in the job")
+    return next(list_pickles(prompt, job, pc), "")
 
 
 def list_pickles(prompt, job, pc):
     """Yields a clause for each pack's node that loads a pickle on a guest. Only plain data can be converted."""
-    for node in graph.ancestors(job.child_prompt, job.targets, job.guest_inputs.__contains__) if pc.is_guest else ():
+    on_worker = graph.ancestors(job.child_prompt, job.targets, job.guest_inputs.__contains__)
+    for node in on_worker if pc.worker != "LOCAL" else ():
         is_packs = node not in job.guest_inputs and not job.classes[node].is_builtin
         if is_packs and any(str(value).endswith(PICKLE_ENDINGS) for value in prompt[node]["inputs"].values()):
             yield f"{graph.describe_node(prompt, node)} loads a pickle, which may hold more than plain data"
@@ -221,18 +205,18 @@ def holds_objects(prompt, job, node, socket):
     return bool(kinds & OBJECT_TYPES) or socket == 0 and has_label(prompt[node], "objects")
 
 
-def explain_repetition(prompt, job, node):
+def explain_repetition(prompt, job, sampled, node):
     """Returns why ComfyUI repeats a costly node of a job, or "". It follows OutputRecorder."""
     if node not in job.adoptable:
         return "is not adoptable"
     users = list_receivers(prompt, job, node)
-    if node in job.sampled or not users:
+    if node in sampled or not users:
         return "" if all(is_in_job(prompt, job, user) for user in users) else "returns objects that ComfyUI needs"
-    group = {other for other in prompt if other not in job.sampled and node in graph.ancestors(prompt, [other])}
+    group = {other for other in prompt if other not in sampled and node in graph.ancestors(prompt, [other])}
     takers = (other for other in prompt if any(link[0] in group for link in graph.links(prompt[other]).values()))
     local = [other for other in takers if not is_in_job(prompt, job, other)]
     local += [other for other in sorted(group - job.adoptable) if not job.classes[other].is_builtin]
-    local += list_local_receivers(prompt, job, node)
+    local += list_local_receivers(prompt, job, sampled, node)
     return f"returns objects, and ComfyUI runs {graph.describe_node(prompt, local[0])}" if local else ""
 
 
@@ -242,14 +226,14 @@ def list_receivers(prompt, job, node):
     return [user for user, link in uses if holds_objects(prompt, job, *link)]
 
 
-def list_local_receivers(prompt, job, node):
+def list_local_receivers(prompt, job, sampled, node):
     """Yields the lazy nodes and the packs' cheap nodes that an object reaches before a sampler. ComfyUI runs those."""
     for user in list_receivers(prompt, job, node):
         kind = job.classes[user]
         if kind.is_lazy or not kind.is_builtin and not (is_costly(prompt[user]) and user in job.adoptable):
             yield user
-        elif user not in job.sampled:
-            yield from list_local_receivers(prompt, job, user)
+        elif user not in sampled:
+            yield from list_local_receivers(prompt, job, sampled, user)
 
 
 def is_costly(node):
@@ -264,8 +248,8 @@ def list_repetitions(found, plan, pc):
     if refusal:
         yield refusal
         return
-    left_out = job.obstacle or plan.output_plan and explain_refusal(plan.output_plan, pc)
-    yield from (reason for node, reason in job.inputs.items() if not job.classes[node].is_pure)
+    left_out = job.left_out
+    yield from (str(reason) for node, reason in job.inputs.items() if not job.classes[node].is_pure)
     yield from list_pickles(prompt, job, pc)
     for node, value in prompt.items():
         if not is_costly(value):
@@ -275,7 +259,7 @@ def list_repetitions(found, plan, pc):
         elif not is_in_job(prompt, job, node):
             cause = "is not in the job" + (f" ({left_out})" if left_out else "")
         else:
-            cause = explain_repetition(prompt, job, node)
+            cause = explain_repetition(prompt, job, plan.sampled, node)
         if cause:
             yield f"{graph.describe_node(prompt, node)} {cause}"
 

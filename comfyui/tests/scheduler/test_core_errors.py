@@ -120,7 +120,7 @@ class Driver(unittest.TestCase):
         self.assertEqual(self.read_routed_gpu(), "")
 
     def test_a_sampler_keeps_its_result_if_its_reports_fail(self):
-        self.item.plan = Plan(loaders={"sampler": frozenset()}, moves={"model": None})
+        self.item.plan = Plan(loaders={"sampler": frozenset()}, movable={"model": None})
         running = RunningPrompt(self.item, mock.MagicMock())
         own = turn.Turn(self.dispatcher, None, None, None, running, {})
         result = [["latent"]], {}, False, False

@@ -168,7 +168,7 @@ class Ownership(SecondGPU):
             self.step(there=True)
             self.end_job()
         self.assertEqual(self.list_children(), ["second"])
-        self.assertEqual({job.plan.direct_obstacle for job in self.list_sent()}, {""})
+        self.assertEqual({job.own_plan.runs("sampler") for job in self.list_sent()}, {True})
 
     def test_a_split_model_takes_its_gpu_back(self):
         self.warm_up()

@@ -46,14 +46,14 @@ class OutputJobs(Script):
 
     def test_only_this_pcs_child_runs_a_packs_costly_node(self):
         self.household = Household((make_gpu("attic", accepts_guests=True), SECOND))
-        kinds = {(job.gpu, job.has_output_plan) for job in self.run_queue(**DETAILER)}
+        kinds = {(job.gpu, job.own_plan.runs("detailer")) for job in self.run_queue(**DETAILER)}
         self.assertEqual(kinds, {(NAME, True)})
 
     def test_a_packs_costly_node_gets_only_a_guest_with_its_owners_consent(self):
         gpus = make_gpu("attic", confines_guests=True), make_gpu("cellar", allows_all_nodes=True)
         self.household = Household(gpus)
         jobs = self.run_queue(**{**DETAILER, "detailer": {**DETAILER["detailer"], "class_type": "AllowedDetailer"}})
-        kinds = {(job.gpu, job.is_guest, job.has_output_plan) for job in jobs}
+        kinds = {(job.gpu, job.is_guest, job.own_plan.runs("detailer")) for job in jobs}
         self.assertEqual(kinds, {("cellar", True, True)})
 
     def test_a_pickle_after_the_sampler_sends_no_guest_that_node(self):
@@ -61,13 +61,13 @@ class OutputJobs(Script):
         detailer = node("AllowedDetailer", model=["model", 0], image=["decode", 0], detector="face.pt")
         jobs = self.run_queue(**{**DETAILER, "detailer": detailer, "model": node("UNETLoader", **LOADER)})
         self.assertEqual(jobs, [])
-        self.assertIn("loads face.pt, which is no safetensors", self.state.latest.plan.output_plan.guest_obstacle)
+        self.assertIn("loads face.pt, which is no safetensors", self.state.explain_no_worker(self.state.latest.plan, "attic"))
 
     def test_an_unlisted_node_gets_only_a_confined_guest(self):
         self.household = Household((make_gpu("attic"), make_gpu("cellar", confines_guests=True)))
         jobs = self.run_queue(model=node("LaterPatch", model=["unet", 0]), unet=node("UNETLoader", **LOADER))
         self.assertEqual({(job.gpu, job.is_guest) for job in jobs}, {("cellar", True)})
-        self.assertIs(self.state.explain_no_worker(jobs[0].plan, "attic").reason, Reason.UNCONFINED_GUEST)
+        self.assertIn("only on Linux with Landlock", self.state.explain_no_worker(jobs[0].plan, "attic"))
 
     def test_a_gpu_that_holds_comfyuis_vae_takes_direct_jobs(self):
         self.household = Household((dataclasses.replace(SECOND, is_claimed=True),))

@@ -515,9 +515,9 @@ class Menu(Routes):
 
 
 class Memory(Routes):
-    def exhaust(self, obstacle="", agent_obstacle=""):
+    def exhaust(self, obstacle="", node=""):
         """Returns the core's reply. If that is a route, the prompt restarts there."""
-        reply = self.await_route(lambda waited: events.MemoryExhausted(obstacle, waited, agent_obstacle))
+        reply = self.await_route(lambda waited: events.MemoryExhausted(obstacle, waited, node))
         if isinstance(reply, actions.RouteChosen):
             self.post(events.PromptRestarted(self.state.running.item, reply.route))
             self.await_turn()
@@ -573,9 +573,9 @@ class Memory(Routes):
         self.end(is_success=False)
         self.assertEqual(self.run_image(), ATTIC)
 
-    def test_an_agent_gets_no_node_that_only_a_child_can_compute(self):
+    def test_no_route_takes_a_node_that_runs_only_in_comfyui(self):
         self.reach_turn()
-        self.assertIn("it needs ComfyUI's loader", self.exhaust(agent_obstacle="it needs ComfyUI's loader").text)
+        self.assertIn("node save (Save) runs only in ComfyUI", self.exhaust(node="save").text)
 
     def test_a_model_beyond_each_pc_is_split_and_waits_for_a_lost_pc(self):
         too_large = Estimate(0, obstacle="it needs 60 GiB")

@@ -90,7 +90,7 @@ class VideoRoutes(Videos):
         replaced = {
             name: value["inputs"] for name, value in nodes.items() if value["class_type"].startswith("Distorch")
         }
-        self.assertEqual((replaced.keys(), item.plan.moves.keys()), ({"model"}, {"model", "clip", "vae"}))
+        self.assertEqual((replaced.keys(), item.plan.split.moves.keys()), ({"model"}, {"model", "clip", "vae"}))
         self.assertTrue(replaced["model"]["mixes_tokens"] and replaced["model"]["has_single_forwards"])
 
     def test_without_a_comparison_the_tab_only_offers_the_route(self):

@@ -169,11 +169,11 @@ class Executor:
             has_replaced_partner = yield from self._share_steps(partner)
         else:
             place, engine = yield from self._compute_here()
-        if item.plan.moves:
+        if item.plan.movable:
             world.post(events.SamplingEnded(SAMPLER, place, engine, partner, has_replaced_partner))
         self.partners[item.id] = partner
         self._cache = {digest: (place, partner)} if digest and not item.run_on else {}
-        self._offer(item, item.plan.shareable)
+        self._offer(item, sorted(item.plan.shareable))
         return place
 
     def _offer(self, item, nodes, is_of_running=True):
@@ -185,10 +185,10 @@ class Executor:
         plan = self._item.plan
         if not plan.loaders:
             return
-        self._offer(self._item, plan.shareable.keys() - plan.sampled)
+        self._offer(self._item, sorted(plan.shareable - plan.sampled))
         world.read_queue()
         for item in self._ask(events.SamplingBegan()).items:
-            for node in item.plan.inputs:
+            for node in item.plan.input_sockets:
                 if world.household.fault_rate and world.faults.random() < 0.5:
                     world.post(events.InputUnavailable(item, node, "its text failed before its turn"))
                 else:
@@ -304,7 +304,7 @@ class Executor:
         world = self._world
         item = self._item
         prompt = find_prompt(item)
-        if item.plan.moves and self._new_route is None and world.draw_fault("out of memory"):
+        if item.plan.movable and self._new_route is None and world.draw_fault("out of memory"):
             yield 1.0
             reply = yield from self._await_route(lambda waited: events.MemoryExhausted("", waited))
             if isinstance(reply, actions.Refusal):
@@ -312,7 +312,7 @@ class Executor:
             self._new_route = reply.route
             raise Restarted
         yield from self._compute(reports_steps=SAMPLER in item.plan.loaders)
-        if item.plan.moves:
+        if item.plan.movable:
             world.post(events.ForwardsCounted(prompt.model.forwards_per_step))
             for gpu in world.household.gpus[1:]:
                 subject = gpu.name, prompt.model

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Which nodes a job with node outputs runs, and when a plan needs such a job."""
+"""Which nodes a job runs on each kind of worker, and why a worker is refused."""
 
 import types
 import unittest
@@ -9,8 +9,9 @@ import unittest
 import prompts
 from prompts import node, pure, sampler, unchanged
 
-from comfyui.prompts import graph, output_planner, planner
-from comfyui.prompts.plan import INPUT_NODE, Mode, NodeClass
+from comfyui.prompts import graph, planner
+from comfyui.prompts.plan import INPUT_NODE, Mode, NodeClass, WorkerKind
+from comfyui.prompts.refusals import NO_SAMPLER, Obstacle, Refusal
 
 CLASSES = {
     **prompts.CLASSES,
@@ -18,6 +19,7 @@ CLASSES = {
     "ImageUpscaleWithModel": pure("IMAGE"),
     "CLIPVisionLoader": pure("CLIP_VISION"),
     "ImageScale": pure("IMAGE"),
+    "PureSwitch": pure("*", is_lazy=True),
     "Filter": NodeClass(("IMAGE", "MASK", "INT")),
     "PureFilter": NodeClass(("IMAGE",), is_pure=True),
     "ShowingFilter": NodeClass(("IMAGE",), is_output=True),
@@ -32,6 +34,7 @@ CLASSES = {
 }
 CATALOG = types.SimpleNamespace(**{**vars(prompts.CATALOG), "classify": CLASSES.__getitem__})
 IMAGE, DECODED, MODEL, VAE = ["image", 0], ["decode", 0], ["model", 0], ["vae", 0]
+GUEST = WorkerKind.UNCONFINED
 PLAIN_TARGETS = {"text", "sampler", "decode"}
 
 
@@ -43,8 +46,9 @@ def complete(changes):
     return {name: nodes[name] for name in graph.ancestors(nodes, outputs)}, outputs
 
 
-def plan_outputs(failing=(), **changes):
-    return output_planner.make_plan(*complete(changes), CATALOG, failing)
+def plan_job(failing=(), **changes):
+    """Returns the job of a child on this PC, or its refusal."""
+    return planner.make_plan(*complete(changes), CATALOG, Mode.OTHER_PCS, failing).jobs[WorkerKind.LOCAL]
 
 
 def plan_all(mode=Mode.OTHER_PCS, **changes):
@@ -82,29 +86,29 @@ class Loops(unittest.TestCase):
     def test_a_sampler_in_a_loop_gets_no_job(self):
         lazy = {"chosen": node("OtherSwitch", a=["start", 0], b=IMAGE), "refiner": sampler(latent_image=["chosen", 0])}
         for plan in (self.plan_loop(IMAGE), self.plan_loop(IMAGE, **lazy)):
-            self.assertEqual((plan.targets, plan.output_plan), ((), None))
-            self.assertIn("node start (StartLoop) begins a loop", plan.obstacle)
+            self.assertEqual(plan.refusal, Refusal(Obstacle.LOOP, "node start (StartLoop)"))
 
     def test_only_a_direct_job_runs_the_sampler_before_it(self):
         plan = self.plan_loop(["sampler", 0])
-        self.assertEqual(set(plan.output_plan.targets), {"text", "sampler"})
-        self.assertIn("begins a loop", plan.agent_obstacle)
+        self.assertEqual(set(plan.find_job().targets), {"text", "sampler"})
+        self.assertIn("begins a loop", str(plan.split))
 
 
 class Samplers(unittest.TestCase):
     def test_job_runs_the_users_own_nodes(self):
-        found = plan_outputs()
+        found = plan_job()
         self.assertEqual(found.child_prompt, {name: value for name, value in unchanged().items() if name != "save"})
         self.assertEqual((set(found.targets), found.adoptable), (PLAIN_TARGETS, PLAIN_TARGETS))
-        self.assertEqual((found.inputs, found.obstacle), ({}, ""))
-        self.assertEqual((set(found.moves), found.moves["model"].name), ({"model", "clip", "vae"}, "large.safetensors"))
+        self.assertEqual((found.inputs, found.left_out), ({}, None))
+        self.assertEqual(set(found.users_loaders), {"model", "clip", "vae"})
 
     def test_wrappers_sampler_has_a_seed_or_steps(self):
-        found = plan_outputs(**with_wrapper())
+        found = plan_all(**with_wrapper())
         self.assertEqual((found.loaders, found.steps), ({"sampler": {"model"}}, 6))
+        self.assertEqual(found.movable["model"].name, "large.safetensors")
 
     def test_wrappers_loader_is_skippable_if_it_names_a_file_and_only_the_job_needs_its_model(self):
-        self.assertEqual(plan_outputs(**with_wrapper()).skippable_loaders, {"model"})
+        self.assertEqual(plan_job(**with_wrapper()).skippable_loaders, {"model"})
         switched = node("WrapperLatent", model=["switch", 0], steps=6)
         for name, changes in {
             "no file": with_wrapper(node("WrapperLoader")),
@@ -112,26 +116,26 @@ class Samplers(unittest.TestCase):
             "lazy": {**with_wrapper(), "switch": node("OtherSwitch", a=MODEL), "sampler": switched},
             "saved": {**with_wrapper(), "show": node("Save", model=MODEL)},
         }.items():
-            found = plan_outputs(**changes)
+            found = plan_job(**changes)
             self.assertEqual((bool(found.targets), found.skippable_loaders), (True, set()), name)
 
     def test_loader_is_recognised_by_its_type_its_input_or_its_file(self):
         named = [node("WrapperObject", ckpt="org/name"), node("WrapperObject", file="a.safetensors")]
         for loader in (node("WrapperLoader"), *named):
-            self.assertEqual(plan_outputs(**with_wrapper(loader)).loaders, {"sampler": {"model"}}, loader)
-        self.assertEqual(plan_outputs(**with_wrapper(node("WrapperObject", mode="fast"))).targets, ())
+            self.assertEqual(plan_all(**with_wrapper(loader)).loaders, {"sampler": {"model"}}, loader)
+        self.assertEqual(plan_job(**with_wrapper(node("WrapperObject", mode="fast"))), NO_SAMPLER)
 
     def test_node_that_gets_a_model_is_a_loader_only_with_a_file(self):
         for name, is_loader in (("a.safetensors", True), ("sdxl", False)):
-            found = plan_outputs(**starting_with("WrapperObject", model=MODEL, model_name=name))
-            self.assertEqual("first" in found.moves, is_loader)
+            found = plan_job(**starting_with("WrapperObject", model=MODEL, model_name=name))
+            self.assertEqual("first" in found.users_loaders, is_loader)
 
     def test_pipe_is_not_costly(self):
-        found = plan_outputs(**starting_with("OtherPipe", 2, model=MODEL))
+        found = plan_job(**starting_with("OtherPipe", 2, model=MODEL))
         self.assertEqual((set(found.targets), found.samplers), (PLAIN_TARGETS, {"sampler"}))
 
     def test_sampler_that_takes_its_model_from_a_latent_is_in_the_job(self):
-        found = plan_outputs(**ending_with("SharkChainsampler_Beta", latent_image=["sampler", 0]))
+        found = plan_job(**ending_with("SharkChainsampler_Beta", latent_image=["sampler", 0]))
         self.assertIn("last", found.adoptable)
 
     def test_other_costly_work_justifies_a_job(self):
@@ -141,8 +145,9 @@ class Samplers(unittest.TestCase):
             (ending_with("Filter", image=IMAGE, ckpt_name="rife"), "last"),
             (ending_with("Filter", 1, image=IMAGE, detector="faces"), "last"),
         ):
-            found = plan_outputs(**changes)
-            self.assertEqual((found.targets, found.loaders, found.adoptable), (("last",), {"last": {loader}}, {"last"}))
+            found = plan_job(**changes)
+            self.assertEqual((found.targets, found.adoptable), (("last",), {"last"}))
+            self.assertEqual(plan_all(**changes).loaders, {"last": {loader}})
 
     def test_cheap_or_showing_node_justifies_no_job(self):
         for changes in (
@@ -151,38 +156,38 @@ class Samplers(unittest.TestCase):
             ending_with("Writer", ckpt_name="large.safetensors"),
             ending_with("ShowingFilter", image=IMAGE, ckpt_name="rife"),
         ):
-            found = plan_outputs(**changes)
-            self.assertEqual((found.targets, found.obstacle), ((), ""), changes)
+            found = plan_all(**changes)
+            self.assertEqual((found.is_empty, found.can_move, found.refusal), (True, False, None), changes)
 
     def test_model_of_a_computing_loader_is_identified_by_its_name(self):
         def identify(name, factor):
-            return plan_outputs(**ending_with("Filter", image=IMAGE, ckpt_name=name, factor=factor)).files
+            return plan_all(**ending_with("Filter", image=IMAGE, ckpt_name=name, factor=factor)).files
 
         self.assertEqual(identify("rife", 2), identify("rife", 4))
         self.assertNotEqual(identify("rife", 2), identify("film", 2))
 
     def test_model_of_a_plain_loader_is_identified_by_all_inputs(self):
         loader = node("UNETLoader", unet_name="large.safetensors", weight_dtype="fp8_e5m2")
-        self.assertNotEqual(plan_outputs(model=loader).files, plan_outputs().files)
+        self.assertNotEqual(plan_all(model=loader).files, plan_all().files)
 
 
 class Targets(unittest.TestCase):
     def test_job_ends_with_the_last_node_that_makes_data_with_a_model(self):
-        self.assertIn("last", plan_outputs(**ending_with("Filter", image=DECODED, ckpt_name="rife")).targets)
+        self.assertIn("last", plan_job(**ending_with("Filter", image=DECODED, ckpt_name="rife")).targets)
         for changes in (ending_with("Filter", image=DECODED), ending_with("Filter", 2, image=DECODED, vae=VAE)):
-            self.assertNotIn("last", plan_outputs(**changes).child_prompt)
+            self.assertNotIn("last", plan_job(**changes).child_prompt)
 
     def test_output_node_is_no_target(self):
-        found = plan_outputs(**ending_with("ShowingFilter", image=DECODED, ckpt_name="rife"))
+        found = plan_job(**ending_with("ShowingFilter", image=DECODED, ckpt_name="rife"))
         self.assertEqual(set(found.targets), PLAIN_TARGETS)
 
     def test_lazy_node_chooses_its_sampler_in_the_child(self):
-        found = plan_outputs(**with_switch(sampler(seed=2)))
-        self.assertEqual((found.targets, set(found.loaders)), (("last",), {"sampler", "second"}))
+        found = plan_job(**with_switch(sampler(seed=2)))
+        self.assertEqual((found.targets, found.samplers), (("last",), {"sampler", "second"}))
 
     def test_blocked_branch_of_a_lazy_node_is_replaced(self):
-        found = plan_outputs(service=node("Service"), **with_switch(sampler(extra=["service", 0])))
-        self.assertEqual((found.child_prompt["second"]["class_type"], found.obstacle), (INPUT_NODE, ""))
+        found = plan_job(service=node("Service"), **with_switch(sampler(extra=["service", 0])))
+        self.assertEqual((found.child_prompt["second"]["class_type"], found.left_out), (INPUT_NODE, None))
         self.assertNotIn("second", found.adoptable)
 
     def test_node_is_adoptable_if_it_may_use_a_model_and_returns_none(self):
@@ -195,11 +200,11 @@ class Targets(unittest.TestCase):
             (starting_with("ShowingFilter", image=IMAGE), False),
             (starting_with("OtherStack", model=MODEL, image=IMAGE), False),
         ):
-            self.assertEqual("first" in plan_outputs(**changes).adoptable, is_adoptable, changes)
+            self.assertEqual("first" in plan_job(**changes).adoptable, is_adoptable, changes)
 
     def test_patch_is_adoptable_if_it_takes_a_tensor_and_has_a_setting(self):
         for inputs, is_adoptable in (({"image": IMAGE, "weight": 1.0}, True), ({"weight": 1.0}, False)):
-            found = plan_outputs(**starting_with("OtherStack", model=MODEL, **inputs))
+            found = plan_job(**starting_with("OtherStack", model=MODEL, **inputs))
             self.assertEqual("first" in found.adoptable, is_adoptable, inputs)
 
     def test_patch_is_adoptable_only_if_comfyui_skips_all_its_receivers(self):
@@ -214,10 +219,10 @@ class Targets(unittest.TestCase):
             ({"sampler": sampler(model=adapted), "show": node("Save", model=adapted)}, False),
             ({"sampler": sampler(model=adapted), "show": node("Save", model=MODEL)}, False),
         ):
-            self.assertEqual("adapter" in plan_outputs(adapter=adapter, **changes).adoptable, is_adoptable, changes)
+            self.assertEqual("adapter" in plan_job(adapter=adapter, **changes).adoptable, is_adoptable, changes)
 
     def test_sampler_that_passes_its_model_on_is_adoptable(self):
-        self.assertIn("first", plan_outputs(**starting_with("OtherPipe", 1, model=MODEL, steps=4)).adoptable)
+        self.assertIn("first", plan_job(**starting_with("OtherPipe", 1, model=MODEL, steps=4)).adoptable)
 
 
 class Obstacles(unittest.TestCase):
@@ -227,41 +232,39 @@ class Obstacles(unittest.TestCase):
             (starting_with("OtherVideo", 1), "only ComfyUI can read"),
             (starting_with("Writer"), "fails in the child process"),
         ):
-            found = plan_outputs(failing={"Writer"}, **changes)
+            found = plan_job(failing={"Writer"}, **changes)
             self.assertEqual((set(found.targets), found.cut(lambda _: False).missing), (PLAIN_TARGETS, ["first"]), text)
-            self.assertIn(text, found.inputs["first"])
+            self.assertIn(text, str(found.inputs["first"]))
 
     def test_sampler_that_shows_its_result_is_adopted(self):
-        found = plan_outputs(sampler={**sampler(), "class_type": "ShowingSampler"})
-        self.assertEqual((set(found.targets), found.adoptable, found.obstacle), (PLAIN_TARGETS, PLAIN_TARGETS, ""))
+        found = plan_job(sampler={**sampler(), "class_type": "ShowingSampler"})
+        self.assertEqual((set(found.targets), found.adoptable, found.left_out), (PLAIN_TARGETS, PLAIN_TARGETS, None))
 
     def test_obstacle_of_the_only_sampler_prevents_the_job(self):
         for changes, text in (
             (starting_with("Service", vae=VAE), "node first (Service) calls a web service"),
             (starting_with("OtherLoop", 1), "begins a loop"),
         ):
-            found = plan_outputs(**changes)
-            self.assertEqual(found.targets, (), text)
-            self.assertIn(text, found.obstacle)
+            self.assertIn(text, str(plan_all(**changes).refusal))
 
     def test_local_output_that_no_sampler_needs_is_no_obstacle(self):
-        found = plan_outputs(**starting_with("OtherVideo"), show=node("Save", audio=["first", 1]))
+        found = plan_job(**starting_with("OtherVideo"), show=node("Save", audio=["first", 1]))
         self.assertEqual(set(found.targets), PLAIN_TARGETS)
 
     def test_later_obstacle_is_named_only_if_a_costly_node_stays(self):
         for inputs, obstacle in (({"ckpt_name": "rife"}, "node web (Service) calls a web service"), ({}, "")):
             last = ending_with("Filter", image=["web", 0], **inputs)
-            found = plan_outputs(web=node("Service", image=DECODED), **last)
-            self.assertEqual((set(found.targets), found.obstacle), (PLAIN_TARGETS, obstacle))
+            found = plan_job(web=node("Service", image=DECODED), **last)
+            self.assertEqual((set(found.targets), str(found.left_out or "")), (PLAIN_TARGETS, obstacle))
 
     def test_packs_node_stays_if_comfyui_saves_its_model(self):
         saving = node("Save", vae=VAE)
-        found = plan_outputs(show=saving, **ending_with("Filter", image=DECODED, vae=VAE))
+        found = plan_job(show=saving, **ending_with("Filter", image=DECODED, vae=VAE))
         self.assertEqual(set(found.targets), PLAIN_TARGETS)
-        self.assertIn("node last (Filter) shares a model with node show (Save)", found.obstacle)
+        self.assertIn("node last (Filter) shares a model with node show (Save)", str(found.left_out))
 
     def test_staying_node_keeps_the_other_users_of_its_models(self):
-        found = plan_outputs(
+        found = plan_job(
             show=node("Save", vae=VAE),
             middle=node("Filter", image=DECODED, upscaler=["upscaler", 0]),
             **ending_with("Filter", image=["middle", 0], vae=VAE, upscaler=["upscaler", 0]),
@@ -270,7 +273,7 @@ class Obstacles(unittest.TestCase):
 
     def test_shown_value_of_an_unknown_type_is_no_shared_model(self):
         shown = {"value": node("WrapperObject", vae=VAE), "show": node("Save", value=["value", 0])}
-        self.assertIn("last", plan_outputs(**shown, **ending_with("Filter", image=DECODED, vae=VAE)).targets)
+        self.assertIn("last", plan_job(**shown, **ending_with("Filter", image=DECODED, vae=VAE)).targets)
 
 
 class Need(unittest.TestCase):
@@ -280,7 +283,7 @@ class Need(unittest.TestCase):
             starting_with("OtherStack", model=MODEL, image=IMAGE, weight=1.0),
             starting_with("PureFilter", image=IMAGE, vae=VAE),
         ):
-            self.assertTrue(plan_all(**changes).has_unknown_work, changes)
+            self.assertTrue(plan_job(**changes).has_unknown_work, changes)
 
     def test_node_that_may_hide_a_model_is_unknown_work(self):
         for changes in (
@@ -288,7 +291,7 @@ class Need(unittest.TestCase):
             starting_with("Writer", image=IMAGE),
             starting_with("Writer", model_name="qwen"),
         ):
-            self.assertTrue(plan_all(**changes).has_unknown_work, changes)
+            self.assertTrue(plan_job(**changes).has_unknown_work, changes)
 
     def test_listed_loaders_patches_and_cheap_nodes_are_no_unknown_work(self):
         for changes in (
@@ -299,81 +302,101 @@ class Need(unittest.TestCase):
             starting_with("Filter", 2, image=IMAGE),
             starting_with("Writer", text="a"),
         ):
-            found = plan_all(**changes)
-            self.assertEqual((found.has_unknown_work, set(found.output_plan.targets)), (False, PLAIN_TARGETS), changes)
+            found = plan_job(**changes)
+            self.assertEqual((found.has_unknown_work, set(found.targets)), (False, PLAIN_TARGETS), changes)
 
     def test_patch_that_also_encodes_a_text_is_adoptable(self):
         text = node("WildcardEncode", model=MODEL, clip=["clip", 0], wildcard="a fox")
-        found = plan_outputs(text=text, sampler=sampler(model=["text", 0], positive=["text", 1]))
+        found = plan_job(text=text, sampler=sampler(model=["text", 0], positive=["text", 1]))
         self.assertEqual(found.adoptable, PLAIN_TARGETS)
 
     def test_wrappers_loader_is_never_adopted(self):
-        self.assertEqual(plan_outputs(**with_wrapper()).adoptable & {"model", "sampler"}, {"sampler"})
+        self.assertEqual(plan_job(**with_wrapper()).adoptable & {"model", "sampler"}, {"sampler"})
 
-    def test_input_that_the_agents_job_lacks_is_unknown_work(self):
-        found = plan_all(**starting_with("TextGenerate", clip=["clip", 0]))
-        self.assertIn("generates text", found.direct_obstacle)
-        self.assertEqual((found.has_unknown_work, found.output_plan.has_unknown_work), (True, False))
+    def test_generated_text_is_unknown_work(self):
+        for add in (starting_with, ending_with):
+            self.assertTrue(plan_job(**add("TextGenerate", clip=["clip", 0], image=IMAGE)).has_unknown_work)
 
-    def test_target_outside_the_agents_job_is_unknown_work(self):
-        found = plan_all(**ending_with("TextGenerate", clip=["clip", 0], image=DECODED))
-        self.assertEqual((found.direct_obstacle, found.output_plan.has_unknown_work), ("", False))
-        self.assertTrue(found.has_unknown_work)
+    def test_node_that_this_pc_runs_for_a_guest_is_no_unknown_work_there(self):
+        self.assertFalse(plan_all(**starting_with("Filter", image=IMAGE)).find_job(GUEST).has_unknown_work)
 
 
-class BasePlan(unittest.TestCase):
-    def test_nodes_that_compute_with_its_models_are_adoptable(self):
-        found = plan_all(**starting_with("OtherStack", model=MODEL), **ending_with("Filter", image=DECODED, vae=VAE))
-        self.assertEqual((found.adoptable, found.direct_obstacle), ({*PLAIN_TARGETS, "last"}, ""))
+class Guests(unittest.TestCase):
+    def test_guests_that_accept_the_same_nodes_share_one_job(self):
+        plan = plan_all()
+        self.assertIs(plan.find_job(GUEST), plan.find_job(WorkerKind.CONSENTING))
 
-    def test_sampler_that_shows_its_result_gets_no_job(self):
-        found = plan_all(sampler={**sampler(), "class_type": "ShowingSampler"})
-        self.assertEqual(found.direct_obstacle, "node sampler (ShowingSampler) shows or saves its result")
+    def test_guest_samples_if_it_refuses_a_later_node(self):
+        for inputs in ({"ckpt_name": "rife"}, {"vae": VAE}):
+            plan = plan_all(**ending_with("AllowedDetailer", image=DECODED, **inputs))
+            job = plan.find_job(GUEST)
+            self.assertEqual(set(job.targets), PLAIN_TARGETS)
+            self.assertEqual(job.left_out, Refusal(Obstacle.NO_CONSENT, "node last (AllowedDetailer)"))
+            self.assertIn("last", plan.find_job(WorkerKind.CONSENTING).targets)
 
-    def test_packs_costly_node_gets_no_job_if_comfyui_needs_its_model(self):
-        found = plan_all(show=node("Save", vae=VAE), **ending_with("Filter", image=DECODED, vae=VAE))
-        self.assertEqual(found.direct_obstacle, "node last (Filter) shares a model with node show (Save)")
+    def test_guest_samples_if_it_refuses_the_vaes_file(self):
+        job = plan_all(vae=node("VAELoader", vae_name="large.ckpt")).find_job(GUEST)
+        self.assertEqual((set(job.targets), job.left_out.obstacle), ({"text", "sampler"}, Obstacle.LARGE_PICKLE))
 
+    def test_guest_is_refused_if_it_would_lose_a_sampler(self):
+        plan = plan_all(**ending_with("AllowedDetailer", image=DECODED, model=MODEL))
+        self.assertEqual(plan.jobs[GUEST], Refusal(Obstacle.NO_CONSENT, "node last (AllowedDetailer)"))
 
-class BothPlans(unittest.TestCase):
-    def test_key_covers_both_jobs(self):
-        first, second = (plan_all(**ending_with("Filter", image=DECODED, ckpt_name=name)) for name in ("rife", "film"))
-        self.assertEqual((first.child_prompt, first.agent_obstacle), (second.child_prompt, ""))
-        self.assertNotEqual(first.key, second.key)
+    def test_guest_is_refused_a_switch_that_may_choose_a_refused_node(self):
+        switch = {"patch": node("OtherStack", model=MODEL), "switch": node("PureSwitch", a=MODEL, b=["patch", 0])}
+        plan = plan_all(**switch, sampler=sampler(model=["switch", 0]))
+        self.assertEqual(plan.jobs[GUEST], Refusal(Obstacle.NOT_FOR_GUESTS, "node patch (OtherStack)"))
+
+    def test_this_pc_runs_only_a_small_model_that_prepares_data(self):
+        def plan_with(file):
+            loader = node("WrapperLoader", model=file)
+            return plan_all(own=loader, **starting_with("Filter", image=IMAGE, model=["own", 0])).jobs[GUEST]
+
+        job = plan_with("depth.safetensors")
+        self.assertEqual((job.guest_inputs, job.adoptable), ({"first"}, PLAIN_TARGETS))
+        self.assertEqual(plan_with("large.safetensors"), Refusal(Obstacle.NOT_FOR_GUESTS, "node own (WrapperLoader)"))
 
     def test_wrapper_runs_on_no_agent_or_guest(self):
         found = plan_all(**with_wrapper())
-        reason = "node sampler (WrapperLatent) runs only with ComfyUI's own code"
-        self.assertEqual((found.agent_obstacle, found.obstacle), (reason, ""))
-        self.assertEqual(found.guest_obstacle, "node model (WrapperLoader) may not run for another PC")
-        self.assertEqual((found.targets, found.has_unknown_work), (found.output_plan.targets, True))
+        self.assertEqual(str(found.split), "node sampler (WrapperLatent) runs only with ComfyUI's own code")
+        self.assertEqual(prompts.refuse_guest(found), "node model (WrapperLoader) may not run for another PC")
+        self.assertEqual((found.refusal, found.find_job().has_unknown_work), (None, True))
 
     def test_guest_may_upscale_but_loads_no_pickled_model(self):
         upscale = ending_with("ImageUpscaleWithModel", upscale_model=["upscaler", 0], image=IMAGE)
-        self.assertEqual(plan_all(**upscale).output_plan.guest_obstacle, "")
+        self.assertEqual(prompts.refuse_guest(plan_all(**upscale)), "")
         found = plan_all(model=node("UNETLoader", unet_name="large.ckpt"))
-        self.assertIn("node model (UNETLoader) loads large.ckpt", found.output_plan.guest_obstacle)
+        self.assertIn("node model (UNETLoader) loads large.ckpt", prompts.refuse_guest(found))
 
     def test_only_a_guest_returns_a_resized_image(self):
         upscale = ending_with("ImageUpscaleWithModel", upscale_model=["upscaler", 0], image=["resized", 0])
-        found = plan_all(**upscale, resized=node("ImageScale", image=DECODED)).output_plan
-        self.assertEqual(found.for_guest.adoptable - found.adoptable, {"resized"})
+        found = plan_all(**upscale, resized=node("ImageScale", image=DECODED))
+        self.assertEqual(found.find_job(GUEST).adoptable - found.find_job().adoptable, {"resized"})
 
-    def test_agents_own_obstacle_is_reported(self):
-        self.assertIn(
-            "passes its model on", plan_all(**starting_with("OtherPipe", 1, model=MODEL, steps=4)).agent_obstacle
-        )
 
-    def test_output_plan_with_fewer_samplers_is_dropped(self):
-        second = sampler(extra=["service", 0])
-        for changes in ({"second": second, "show": node("Save", latent=["second", 0])}, with_switch(second)):
-            found = plan_all(service=node("Service", vae=VAE), **changes)
-            self.assertEqual((set(found.loaders), found.output_plan, found.obstacle), ({"sampler", "second"}, None, ""))
+class Refusals(unittest.TestCase):
+    def test_key_covers_a_node_outside_the_split_model(self):
+        first, second = (plan_all(**ending_with("Filter", image=DECODED, ckpt_name=name)) for name in ("rife", "film"))
+        self.assertEqual(first.split, second.split)
+        self.assertNotEqual(first.key, second.key)
 
-    def test_obstacle_of_the_output_plan_is_reported_if_no_job_remains(self):
+    def test_sampler_that_passes_its_model_on_needs_a_worker(self):
+        found = plan_all(**starting_with("OtherPipe", 1, model=MODEL, steps=4))
+        self.assertEqual((found.split.obstacle, found.needs_worker), (Obstacle.PASSES_MODEL, True))
+
+    def test_job_may_have_fewer_samplers_than_the_split_model(self):
+        second = {"second": sampler(extra=["service", 0]), "show": node("Save", latent=["second", 0])}
+        found = plan_all(service=node("Service", vae=VAE), **second)
+        self.assertEqual((set(found.loaders), found.find_job().samplers), ({"sampler", "second"}, {"sampler"}))
+
+    def test_refusal_of_the_job_is_reported_if_nothing_can_move(self):
         found = plan_all(image=node("Service", vae=VAE), **with_wrapper())
-        self.assertEqual((found.targets, found.obstacle), ((), "node image (Service) calls a web service"))
+        self.assertEqual(str(found.refusal), "node image (Service) calls a web service")
 
-    def test_prompt_that_uses_the_cluster_has_no_output_plan(self):
-        for found in (plan_all(Mode.SHARED), plan_all(Mode.EXPLICIT), plan_all(vae=node("DistorchLoadVAE"))):
-            self.assertIsNone(found.output_plan)
+    def test_prompt_that_uses_the_cluster_has_no_job(self):
+        for found, obstacle in (
+            (plan_all(Mode.SHARED), Obstacle.SHARED_BY_ALL),
+            (plan_all(Mode.EXPLICIT), Obstacle.EXPLICIT_LOADER),
+            (plan_all(vae=node("DistorchLoadVAE")), Obstacle.USES_CLUSTER),
+        ):
+            self.assertEqual({refusal.obstacle for refusal in found.jobs.values()}, {obstacle})
