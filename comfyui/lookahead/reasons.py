@@ -123,7 +123,7 @@ class Reason(enum.Enum):
     SWITCH_OFF = "the switch Use my other GPUs is off"
     EARLY_START_OFF = 'the setting "Start queued prompts early" is off'
     THIS_GPU_ONLY = "you chose This GPU only"
-    ALL_SHARE_IMAGES = Obstacle.SHARED_BY_ALL.value
+    ALL_SHARE_IMAGES = "the GPUs compute each image together"
     WAS_IDLE = "ComfyUI was idle when it was queued"
     WAS_LOADING = "{gpu} was still copying and loading the models"
     WERE_BUSY = "the other GPUs had other prompts to sample"

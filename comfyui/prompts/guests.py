@@ -32,14 +32,13 @@ class Division(NamedTuple):
 def divide(
     job: JobPlan,
     worker: WorkerKind,
-    loaders: Container[str],
     listed: Mapping[str, Move],
     measure_models: Callable[[Node], int],
     offered: Container[str],
 ) -> Division:
-    """The guest must run loaders. offered has the names of the files that it finds on its own PC."""
+    """offered has the names of the files that the guest finds on its own PC."""
     prompt, classes = job.child_prompt, job.classes
-    after_models = graph.find_dependents(prompt, prompt, loaders.__contains__)
+    after_models = graph.find_dependents(prompt, prompt, job.users_loaders.__contains__)
     after_unlisted = graph.find_dependents(prompt, prompt, lambda node: not classes[node].is_for_guests)
     candidates = after_unlisted.intersection(job.shareable) - after_models
     needed = graph.ancestors(prompt, job.targets, candidates.__contains__)

@@ -17,7 +17,7 @@ from . import graph, guests, moves
 from .dataflow import Dataflow, Model
 from .graph import Prompt, ancestors, links
 from .moves import Move
-from .plan import INPUT_NODE, JobPlan, WorkerKind, make_stand_in, refuse_jobs
+from .plan import INPUT_NODE, JobPlan, WorkerKind, is_chained, make_stand_in, refuse_jobs
 from .refusals import NO_SAMPLER, Obstacle, Refusal
 from .sockets import RESULT_TYPES, WEIGHT_TYPES
 
@@ -163,7 +163,7 @@ class Planner:
         staying = [node for node in flow.order if node in blocked and node in flow.needed]
         if not (samplers := frozenset(in_job.intersection(flow.samplers))):
             return next((blocked[node] for node in staying if node in flow.samplers), NO_SAMPLER)
-        loaders = {node: value for node, value in child_prompt.items() if node in self._loaders}
+        loaders = {node: value for node, value in child_prompt.items() if node in self._loaders and node not in preparing}
         skippable_patches = self._list_skippable_patches(in_job)
         adoptable = frozenset(node for node in in_job if self._is_adoptable(node, skippable_patches))
         needed = ancestors(child_prompt, targets, flow.is_lazy)
@@ -173,7 +173,7 @@ class Planner:
             targets=tuple(targets),
             samplers=samplers,
             users_loaders=loaders,
-            shareable=self._find_shareable(child_prompt, {node for node in loaders if node not in preparing}),
+            shareable=self._find_shareable(child_prompt, loaders),
             inputs={node: self._inputs[node] for node in needed if node in self._inputs},
             adoptable=adoptable,
             skippable_loaders=self._list_skippable_loaders(in_job),
@@ -288,9 +288,8 @@ class Planner:
 
     # The following methods are about guests.
 
-    def _divide(self, job: JobPlan, worker: WorkerKind, preparing: Container[str] = ()) -> guests.Division:
-        loaders = {node for node in job.users_loaders if node not in preparing}
-        return guests.divide(job, worker, loaders, self._listed, self._flow.catalog.measure_models, self._offered)
+    def _divide(self, job: JobPlan, worker: WorkerKind) -> guests.Division:
+        return guests.divide(job, worker, self._listed, self._flow.catalog.measure_models, self._offered)
 
     def _restrict(
         self, local: JobPlan, blocked: Mapping[str, Refusal], worker: WorkerKind, division: guests.Division
@@ -305,13 +304,15 @@ class Planner:
         preparing = {node for node in small if node not in self._listed} & self._loaders - self._samplers_loaders
         job = self._build(blocked, preparing) if preparing else local
         assert isinstance(job, JobPlan)
-        required = {node for node in local.samplers if self._listed.keys() & flow.find_diffusion_loaders(node)}
-        while (division := self._divide(job, worker, preparing)).refused:
+        listed = {node for node in local.samplers if self._listed.keys() & flow.find_diffusion_loaders(node)}
+        chained = (node for node in local.targets if is_chained(flow.prompt[node]))  # They need the guest's model.
+        required = set(listed or local.samplers).union(chained)
+        while (division := self._divide(job, worker)).refused:
             lost = _spread(job.child_prompt, division.refused)
             blocked = self._block({**lost, **blocked})
             smaller = self._build(blocked, preparing)
-            if isinstance(smaller, Refusal) or not smaller.samplers >= (required or local.samplers):
-                causes = (lost[node] for node in job.child_prompt if node in lost and node in local.samplers)
+            if isinstance(smaller, Refusal) or not all(map(smaller.runs, required)):
+                causes = (lost[node] for node in job.child_prompt if node in lost and node in required)
                 return next(causes, next(iter(division.refused.values())))
             job = smaller
         return self._adapt(job, division.inputs)

@@ -25,7 +25,7 @@ LOADER_PREFIX = "DistorchLoad"
 RUN_ON_CLUSTER = "DistorchRunOnCluster"
 CHAINING_CLASSES = re.compile("shark.*sampler", re.IGNORECASE)  # RES4LYF's samplers, whose LATENT holds their model
 # These follow from the user's choices or from a prompt's purpose, so the tab does not report them as obstacles.
-UNREPORTED = (Obstacle.NO_SAMPLER, Obstacle.EXPLICIT_LOADER, Obstacle.SHARED_BY_ALL)
+UNREPORTED = (Obstacle.NO_SAMPLER, Obstacle.EXPLICIT_LOADER)
 
 
 class Mode(enum.Enum):
@@ -189,9 +189,12 @@ class Plan:
         return not self.digests
 
     def find_job(self, worker: WorkerKind = WorkerKind.LOCAL) -> JobPlan | None:
-        """Returns None if that kind of worker is refused. A guest's job has no node that the local one lacks."""
+        """Returns None if that kind of worker is refused. A guest's job has no node that the local one lacks.
+
+        A shared prompt gets no job. Its plan has jobs only to forecast the other routes of its workflow.
+        """
         job = self.jobs[worker]
-        return job if isinstance(job, JobPlan) else None
+        return job if isinstance(job, JobPlan) and self.mode is not Mode.SHARED else None
 
     def find_split(self) -> SplitPlan | None:
         return self.split if isinstance(self.split, SplitPlan) else None
@@ -210,10 +213,9 @@ class Plan:
     def refusal(self) -> Refusal | None:
         """Why a prompt that could have moved has neither a job nor a split model, or None."""
         job = self.jobs[WorkerKind.LOCAL]
-        if isinstance(job, JobPlan) or isinstance(self.split, SplitPlan):
-            return None
-        refusals = (self.split, job) if self.remote_files else (job, self.split)
-        return next((each for each in refusals if each.obstacle not in UNREPORTED), None)
+        parts = (self.split, job) if self.remote_files or self.mode is Mode.SHARED else (job, self.split)
+        refusals = (each for each in parts if isinstance(each, Refusal) and each.obstacle not in UNREPORTED)
+        return None if self.can_move else next(refusals, None)
 
     @property
     def needs_guest(self) -> bool:

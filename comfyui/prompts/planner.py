@@ -51,20 +51,20 @@ def make_plan(
     replaced = {node: move for node, move in listed.items() if move.node}
     files = {file: pcs for node in flow.order if node in replaced for file, pcs in remote.get(node, {}).items()}
     kept = {node: flow.refuse(Obstacle.NODE, node, move.obstacle) for node, move in listed.items() if not move.node}
-    plan = Plan(mode, unreplaced=kept, remote_files=files, split=plan_split(flow, listed, remote))
-    if refusal_of_jobs := _refuse_jobs(flow, mode, host):
+    plan = Plan(Mode.OTHER_PCS, unreplaced=kept, remote_files=files, split=plan_split(flow, listed, remote))
+    if refusal_of_jobs := _refuse_jobs(flow, host):
         plan = dataclasses.replace(plan, jobs=refuse_jobs(refusal_of_jobs))
     else:
         plan = _add_jobs(plan, flow, listed, remote, host, failing)
     job = plan.find_job()
     if plan.find_split() or job is None:
-        return _add_facts(dataclasses.replace(plan, movable=replaced), flow, _list_loaders(flow, replaced))
+        return _add_facts(dataclasses.replace(plan, mode=mode, movable=replaced), flow, _list_loaders(flow, replaced))
     names = {node: listed[node].name if node in listed else flow.name_model(node) for node in job.users_loaders}
     movable = {node: Move(name=name, is_wrapped=listed.get(node, Move()).is_wrapped) for node, name in names.items()}
     loaders = _list_loaders(flow, listed)
     if job.samplers.isdisjoint(loaders):
         loaders = _list_loaders(flow, None)
-    return _add_facts(dataclasses.replace(plan, movable=movable), flow, loaders)
+    return _add_facts(dataclasses.replace(plan, mode=mode, movable=movable), flow, loaders)
 
 
 def _find_moves(used: Prompt, flow: Dataflow, host: Host) -> dict[str, Move]:
@@ -84,9 +84,7 @@ def _find_moves(used: Prompt, flow: Dataflow, host: Host) -> dict[str, Move]:
     return found
 
 
-def _refuse_jobs(flow: Dataflow, mode: Mode, host: Host) -> Refusal | None:
-    if mode is Mode.SHARED:
-        return Refusal(Obstacle.SHARED_BY_ALL)
+def _refuse_jobs(flow: Dataflow, host: Host) -> Refusal | None:
     if not host.can_adopt_outputs:
         return Refusal(Obstacle.UNSUPPORTED_COMFYUI)
     node = find_cluster_node(flow.prompt)  # A worker has no connection to the cluster.
@@ -158,7 +156,7 @@ def _add_facts(plan: Plan, flow: Dataflow, loaders: dict[str, frozenset[str]]) -
     """Returns a plan with the facts of its prompt, or an empty one if loaders has no sampler."""
     if not loaders:
         return Plan(unreplaced=plan.unreplaced, jobs=plan.jobs, split=plan.split)
-    job = plan.find_job() or NO_JOB
+    job = local if isinstance(local := plan.jobs[WorkerKind.LOCAL], JobPlan) else NO_JOB
     on_cluster = plan.split.nodes if isinstance(plan.split, SplitPlan) else frozenset()
     files = frozenset(flow.identify_loader(node) for found in loaders.values() for node in found)
     loaders = {node: found for node, found in loaders.items() if node in (on_cluster or job.samplers)} or loaders

@@ -16,7 +16,6 @@ class Obstacle(enum.Enum):
     # These are about the whole prompt.
     NO_SAMPLER = "no sampler of this workflow uses a diffusion model whose loader distorch can replace"
     EXPLICIT_LOADER = "the workflow has one of distorch's loaders"
-    SHARED_BY_ALL = "the GPUs compute each image together"
     UNREADABLE = "its nodes cannot be analysed ({detail})"
     UNSUPPORTED_COMFYUI = "this ComfyUI is too new or too old for node outputs"
     REMOTE_FILE = "{file} is only on {detail}"

@@ -338,7 +338,7 @@ class OutputRecorder:
     def _may_adopt(self, run: _Run, outputs: Outputs, ui: dict[str, Any]) -> bool:
         """Returns False for a cheap node, and for one before the samplers that shows something or changes modules.
 
-        A guest sends cheap data too. See Plan.for_guest. It keeps the previews of a sampler or a later node in run.
+        A guest sends cheap data too. See Planner._adapt. It keeps the previews of a sampler or a later node in run.
         """
         activity = run.activity
         is_worth_sending = activity.is_costly or self._is_guest and all(map(values.is_data, outputs))

@@ -41,7 +41,19 @@ PROMPTS = {
     "distorch's loaders": prompts.prompt(),
 }
 # The beginnings of the shape, of the digests of the files and of the nodes, and of the version key's digest.
-EXPECTED = {}
+EXPECTED = {
+    "plain": "66771086 a5221913 4025a9f6 e845b42e",
+    "two samplers and a LoRA": "fbc437ae a5221913 57c93064 31bb8111",
+    "data from this PC": "c7895121 a5221913 894d4445 5d469d32",
+    "detailer": "422f5f5a a5221913 3f1af11f c594be74",
+    "no split model": "90b8ce7e bf422a9f 1b1042b4 d1803948",
+    "interpolation": "ff8a694e 49f739d1 51adee14 e6a21f59",
+    "distorch's loaders": "431640a7 19c28827 dd2ed1dd 12ae32cb",
+}
+
+
+class TextEncoder(nodes.Node):
+    INPUTS = {"text": "STRING"}
 
 
 class StoredDigests(unittest.TestCase):
@@ -54,6 +66,6 @@ class StoredDigests(unittest.TestCase):
 
     def test_digests_equal_those_of_earlier_releases(self):
         self.maxDiff = None
-        self.enterContext(mock.patch.dict(nodes.NODE_CLASS_MAPPINGS, clear=True))
+        self.enterContext(mock.patch.dict(nodes.NODE_CLASS_MAPPINGS, CLIPTextEncode=TextEncoder, clear=True))
         self.enterContext(mock.patch.object(files, "identify", lambda value: []))
         self.assertEqual({name: self.describe(prompt) for name, prompt in PROMPTS.items()}, EXPECTED)

@@ -245,7 +245,7 @@ class Obstacles(unittest.TestCase):
             (starting_with("Service", vae=VAE), "node first (Service) calls a web service"),
             (starting_with("OtherLoop", 1), "begins a loop"),
         ):
-            self.assertIn(text, str(plan_all(**changes).refusal))
+            self.assertIn(text, str(plan_job(**changes)))
 
     def test_local_output_that_no_sampler_needs_is_no_obstacle(self):
         found = plan_job(**starting_with("OtherVideo"), show=node("Save", audio=["first", 1]))
@@ -394,8 +394,8 @@ class Refusals(unittest.TestCase):
         self.assertEqual(str(found.refusal), "node image (Service) calls a web service")
 
     def test_prompt_that_uses_the_cluster_has_no_job(self):
+        self.assertIsNone(plan_all(Mode.SHARED).find_job())
         for found, obstacle in (
-            (plan_all(Mode.SHARED), Obstacle.SHARED_BY_ALL),
             (plan_all(Mode.EXPLICIT), Obstacle.EXPLICIT_LOADER),
             (plan_all(vae=node("DistorchLoadVAE")), Obstacle.USES_CLUSTER),
         ):

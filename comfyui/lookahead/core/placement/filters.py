@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 
 
 def _check_job(plan: Plan, gpu: GPU) -> Clause | None:
+    if plan.mode is Mode.SHARED:
+        return Reason.ALL_SHARE_IMAGES()
     pc = gpu.node if gpu.accepts_guests else ""
     for file in plan.missing_files:
         if pc not in file.pcs:

@@ -259,7 +259,7 @@ def _count_child_starts(state: State, plan: Plan, place: str, engine: Engine) ->
     if gpu.accepts_guests:  # A guest starts after the child that computes its data on this PC.
         lacks_guest = not state.pool.find_worker(place).has_child
         job = state.find_job(plan, place)
-    return int(lacks_guest) + int(bool(job and job.guest_inputs) and not state.pool.has_process_for(place))
+        return int(lacks_guest) + int(bool(job and job.guest_inputs) and not state.pool.has_process_for(place))
     return int(not any(child.gpu == place and child.is_ready for child in state.pool.list_direct()))
 
 

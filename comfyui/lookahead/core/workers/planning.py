@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 
+from ....prompts.plan import NO_JOB
 from ...reasons import Reason
 from .. import events
 from ..actions import FollowCopies, FreeCluster, FreeGPU, SaveTimes, SharePinnedRAM, TickAfter
@@ -189,9 +190,7 @@ def _find_child_due_for_process(state: State, tick: events.Tick) -> Child | None
     if tick.ram_shortage or not state.pool.may_start():
         return None
     idle = (child for child in children if child.is_idle and state.may_serve(preview, child.gpu))
-    return next(
-        (child for child in idle if (job := state.find_job(preview.plan, child.gpu)) and job.guest_inputs), None
-    )
+    return next((child for child in idle if (state.find_job(preview.plan, child.gpu) or NO_JOB).guest_inputs), None)
 
 
 def _start_late_process(state: State, tick: events.Tick, child: Child) -> None:

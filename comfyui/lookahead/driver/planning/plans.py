@@ -85,8 +85,8 @@ class Plans:
 
         def make(mode: Mode) -> Plan:
             made = planner.make_plan(entry.prompt, entry.outputs, catalog, mode, rules.failing_classes)
-            job = made.find_job(WorkerKind.CONSENTING)
-            key = version_keys.make_key(job) if job else ""
+            job = made.jobs[WorkerKind.CONSENTING]
+            key = "" if isinstance(job, Refusal) else version_keys.make_key(job)
             return dataclasses.replace(made, version_key=key)
 
         try:
