@@ -213,7 +213,8 @@ class Plan:
     def refusal(self) -> Refusal | None:
         """Why a prompt that could have moved has neither a job nor a split model, or None."""
         job = self.jobs[WorkerKind.LOCAL]
-        parts = (self.split, job) if self.remote_files or self.mode is Mode.SHARED else (job, self.split)
+        lacks_file = isinstance(job, Refusal) and job.obstacle is Obstacle.REMOTE_FILE  # An agent could read that.
+        parts = (self.split, job) if lacks_file or self.mode is Mode.SHARED else (job, self.split)
         refusals = (each for each in parts if isinstance(each, Refusal) and each.obstacle not in UNREPORTED)
         return None if self.can_move else next(refusals, None)
 

@@ -42,12 +42,12 @@ PROMPTS = {
 }
 # The beginnings of the shape, of the digests of the files and of the nodes, and of the version key's digest.
 EXPECTED = {
-    "plain": "66771086 a5221913 4025a9f6 e845b42e",
-    "two samplers and a LoRA": "fbc437ae a5221913 57c93064 31bb8111",
-    "data from this PC": "c7895121 a5221913 894d4445 5d469d32",
-    "detailer": "422f5f5a a5221913 3f1af11f c594be74",
-    "no split model": "90b8ce7e bf422a9f 1b1042b4 d1803948",
-    "interpolation": "ff8a694e 49f739d1 51adee14 e6a21f59",
+    "plain": "66771086 a5221913 4025a9f6 2c7333dc",
+    "two samplers and a LoRA": "fbc437ae a5221913 57c93064 000f365b",
+    "data from this PC": "c7895121 a5221913 894d4445 e28ad5b9",
+    "detailer": "422f5f5a a5221913 3f1af11f cdd0ff2f",
+    "no split model": "90b8ce7e bf422a9f 1b1042b4 a103a5c6",
+    "interpolation": "ff8a694e 49f739d1 51adee14 bb6a31b5",
     "distorch's loaders": "431640a7 19c28827 dd2ed1dd 12ae32cb",
 }
 

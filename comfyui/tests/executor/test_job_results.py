@@ -188,7 +188,8 @@ class CacheKeys(unittest.TestCase):
         nodes = unchanged(
             lora=lora,
             text=node("CLIPTextEncode", clip=["lora", 1], text="a lighthouse"),
-            patch=node("ApplyPatch", model=["lora", 0], vae=["vae", 0]),
+            image=node("LoadImage"),
+            patch=node("OtherStack", model=["lora", 0], image=["image", 0], weight=1.0),
             sampler=sampler(model=["patch", 0]),
         )
         plan = plan_of(nodes)

@@ -22,8 +22,8 @@ COMPILER = Failure("node", "KSampler (node sampler) failed", "PermissionError: i
 # A local node gets the model of the pack's sampler, so ComfyUI cannot adopt that sampler's outputs.
 UNKNOWN_NODE = {
     "stack": node("OtherStack", model=["model", 0], clip=["clip", 0]),
-    "detailer": node("OtherDetailer", model=["stack", 0], image=["decode", 0]),
-    "save": node("Save", images=["detailer", 0], model=["stack", 0]),
+    "detailer": node("OtherDetailer", model=["stack", 0]),
+    "save": node("Save", images=["decode", 0], model=["stack", 0]),
 }
 
 
@@ -35,7 +35,7 @@ class SecondGPU(Script):
         self.household = Household((SECOND,))
 
     def refused_prompt(self, seed):
-        return self.prompt(seed, **UNKNOWN_NODE, sampler=sampler(seed=seed, model=["stack", 0]))
+        return self.prompt(seed, **UNKNOWN_NODE, sampler=sampler(seed=seed, latent_image=["detailer", 0]))
 
     def list_children(self):
         """Returns the UUID of each started child's GPU."""

@@ -96,13 +96,13 @@ class Notes(Warm):
 
 
 class Inputs(Script):
-    """attic has yet to load the models, and its guest cannot generate a text."""
+    """attic has yet to load the models, and only ComfyUI can read a video's sound."""
 
-    def test_unknown_node_before_a_generated_text_is_named(self):
+    def test_unknown_node_before_such_a_video_is_named(self):
         def make(seed, words_seed):
-            generated = node("TextGenerate", text=["words", 0])
-            text = node("CLIPTextEncode", clip=["clip", 0], text=["generated", 0])
-            return self.prompt(seed, words=node("OtherWildcards", seed=words_seed), generated=generated, text=text)
+            video = node("OtherVideo", text=["words", 0])
+            text = node("CLIPTextEncode", clip=["clip", 0], text=["video", 1])
+            return self.prompt(seed, words=node("OtherWildcards", seed=words_seed), video=video, text=text)
 
         self.enqueue([make(1, 0), make(2, 2)])
         self.begin(make(0, 0))
@@ -113,8 +113,8 @@ class Inputs(Script):
     def test_unchanged_unknown_node_holds_back_only_its_first_prompt(self):
         stack = {
             "words": node("OtherWildcards"),
-            "generated": node("TextGenerate", text=["words", 0]),
-            "text": node("CLIPTextEncode", clip=["clip", 0], text=["generated", 0]),
+            "video": node("OtherVideo", text=["words", 0]),
+            "text": node("CLIPTextEncode", clip=["clip", 0], text=["video", 1]),
         }
         self.start([self.prompt(seed, **stack) for seed in (1, 2, 3)])
         self.assertEqual([item.is_refused for item in self.state.window], [True, False, False])

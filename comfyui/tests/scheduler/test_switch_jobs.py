@@ -147,10 +147,10 @@ class Trials(Script):
         (trial,) = self.list_sent(Purpose.TRIAL)
         self.assertEqual((trial.gpu, trial.item.id), ("attic", "6"))
 
-    def test_comfyui_generates_the_text_of_a_trial(self):
+    def test_comfyui_reads_the_sound_of_a_trial(self):
         def make(seed):
-            text = node("CLIPTextEncode", clip=["clip", 0], text=["words", 0])
-            return self.prompt(seed, words=node("TextGenerate", text=str(seed)), text=text)
+            text = node("CLIPTextEncode", clip=["clip", 0], sound=["video", 1])
+            return self.prompt(seed, video=node("OtherVideo", file=str(seed)), text=text)
 
         self.warm_up(seconds=20)
         self.start([make(seed) for seed in range(1, 8)])

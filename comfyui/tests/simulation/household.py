@@ -41,7 +41,7 @@ class Prompt(NamedTuple):
     text: int = 0
     lora_strength: float = 0.0
     megapixels: float = 1.0
-    has_generated_text: bool = False  # Only ComfyUI can compute that text.
+    has_sound: bool = False  # Only ComfyUI can read that sound.
     has_showing_sampler: bool = False  # A worker may refuse such a sampler.
     run_on: str = ""
 
@@ -210,7 +210,7 @@ def draw_faulty(seed, variant="default"):
         household.gpus[1].slowdown = household.gpus[0].slowdown
     draws = random.Random(f"prompts {seed}")
     for queue in household.queues:
-        changes = [{}, {"has_generated_text": True}, {"has_showing_sampler": True}]
+        changes = [{}, {"has_sound": True}, {"has_showing_sampler": True}]
         changes.append({"run_on": draws.choice(household.gpus[1:]).name})
         (change,) = draws.choices(changes, weights=[8, 2, 2, 1])
         queue[:] = [prompt._replace(**change) for prompt in queue]

@@ -45,9 +45,9 @@ def make_nodes(prompt):
     if prompt.text == PACK_TEXT:
         nodes["words"] = prompts.node("OtherText", text="a text")
         nodes["text"]["inputs"]["text"] = ["words", 0]
-    if prompt.has_generated_text:
-        nodes["generated"] = prompts.node("TextGenerate", text=seed)
-        nodes["text"]["inputs"]["text"] = ["generated", 0]
+    if prompt.has_sound:
+        nodes["video"] = prompts.node("OtherVideo", file=seed)
+        nodes["text"]["inputs"]["sound"] = ["video", 1]
     return nodes
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 
 from ....prompts.plan import NO_JOB
+from ....prompts.refusals import Obstacle
 from ...reasons import Reason
 from .. import events
 from ..actions import FollowCopies, FreeCluster, FreeGPU, SaveTimes, SharePinnedRAM, TickAfter
@@ -107,7 +108,8 @@ def _report_obstacle(state: State) -> None:
     elif refused and has_spare:
         state.notes.report(Reason.QUEUE_STAYS(cause=refused))
     elif left_out and has_spare:
-        state.notes.report(Reason.QUEUE_STAYS_IN_PART(cause=left_out))
+        if left_out.obstacle is not Obstacle.FAILS_IN_CHILD or not state.notes.latest:  # That note has the error.
+            state.notes.report(Reason.QUEUE_STAYS_IN_PART(cause=left_out))
     elif skipped and state.queue_length and (has_spare or state.settings.uses_other_gpus):
         state.notes.report(Reason.NO_EARLY_INPUT(cause=skipped))
 

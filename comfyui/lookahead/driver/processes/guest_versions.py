@@ -54,7 +54,7 @@ class GuestVersions:
         if not _needs_proof(job):
             return True
         # The plan's key may be outdated, because a file may be new.
-        return job.purpose.has_results and version.has_proven(version_keys.make_key(job.own_plan), job.has_equal_gpu)
+        return version.has_proven(version_keys.make_key(job.own_plan), job.has_equal_gpu)
 
     def find_unproven(self, job: Job, differing: Differing, own: Sources, other: Sources) -> JobFailure | None:
         """Returns why a job's results are void, if it has run other code in a way that no repeat has."""
