@@ -163,7 +163,9 @@ class Planner:
         staying = [node for node in flow.order if node in blocked and node in flow.needed]
         if not (samplers := frozenset(in_job.intersection(flow.samplers))):
             return next((blocked[node] for node in staying if node in flow.samplers), NO_SAMPLER)
-        loaders = {node: value for node, value in child_prompt.items() if node in self._loaders and node not in preparing}
+        loaders = {
+            node: value for node, value in child_prompt.items() if node in self._loaders and node not in preparing
+        }
         skippable_patches = self._list_skippable_patches(in_job)
         adoptable = frozenset(node for node in in_job if self._is_adoptable(node, skippable_patches))
         needed = ancestors(child_prompt, targets, flow.is_lazy)

@@ -11,7 +11,6 @@ from scripted import SWITCH_ON, Script, make_gpu
 from comfyui.lookahead.core import events
 from comfyui.lookahead.core.gpus import Household
 from comfyui.lookahead.core.retries.failures import Failure
-from comfyui.lookahead.reasons import Reason
 from scheduler.test_direct_only import NAME, SECOND
 
 LOADER = {"unet_name": "large.safetensors", "weight_dtype": "default"}
@@ -61,7 +60,9 @@ class OutputJobs(Script):
         detailer = node("AllowedDetailer", model=["model", 0], image=["decode", 0], detector="face.pt")
         jobs = self.run_queue(**{**DETAILER, "detailer": detailer, "model": node("UNETLoader", **LOADER)})
         self.assertEqual(jobs, [])
-        self.assertIn("loads face.pt, which is no safetensors", self.state.explain_no_worker(self.state.latest.plan, "attic"))
+        self.assertIn(
+            "loads face.pt, which is no safetensors", self.state.explain_no_worker(self.state.latest.plan, "attic")
+        )
 
     def test_an_unlisted_node_gets_only_a_confined_guest(self):
         self.household = Household((make_gpu("attic"), make_gpu("cellar", confines_guests=True)))

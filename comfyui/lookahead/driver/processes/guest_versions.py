@@ -53,6 +53,8 @@ class GuestVersions:
             return False
         if not _needs_proof(job):
             return True
+        if job.purpose is Purpose.ROWS:  # The key of a shared sampling covers ComfyUI's version.
+            return False
         # The plan's key may be outdated, because a file may be new.
         return version.has_proven(version_keys.make_key(job.own_plan), job.has_equal_gpu)
 
