@@ -153,17 +153,6 @@ def find_remote_files(prompt: Prompt, node: str, host: Host) -> dict[str, tuple[
     return {file: pcs for folder, file in files if isinstance(file, str) and (pcs := host.find_holders(folder, file))}
 
 
-def resolve_constants(prompt: Prompt, node: str) -> Node:
-    """Returns a loader with links only to computed values. It omits those that only place memory."""
-    inputs = {}
-    for name, given in prompt[node]["inputs"].items():
-        if (value := graph.read_constant(prompt, node, name)) is not None:
-            inputs[name] = value
-        elif graph.is_link(given) and not settings.places_memory(name):
-            inputs[name] = given
-    return {"class_type": prompt[node]["class_type"], "inputs": inputs}
-
-
 def find_moves(prompt: Prompt, host: Host = PLAIN_HOST) -> dict[str, Move]:
     """Returns the Move of each loader that the table lists."""
     loaders = _read_table()["loaders"]

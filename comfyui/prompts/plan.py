@@ -77,7 +77,7 @@ class Cut(NamedTuple):
     prompt: Prompt
     targets: list[str]
     sent: list[str]  # nodes that are replaced by ComfyUI's outputs
-    missing: list[str]  # of Plan.inputs
+    missing: list[str]  # of JobPlan.inputs
 
 
 @dataclasses.dataclass(frozen=True, eq=False)

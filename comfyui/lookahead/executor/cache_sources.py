@@ -48,7 +48,8 @@ Source = files.Reference | Helper | Computation | OfferedFile | OtherRoute
 
 def list_computations(plan: Plan) -> dict[str, Computation]:
     """Returns the nodes of a plan that compute with a model or may be costly. Loaders and LoRAs are not among them."""
-    job, split = plan.find_job() or NO_JOB, plan.find_split()
+    job = plan.find_job() or NO_JOB
+    split = plan.find_split()
     holders = {node for node, _ in plan.objects}
     users = set(filter(plan.takes_model, {*filter(job.runs, job.child_prompt), *(split.nodes if split else ())}))
     return {node: Computation(plan.digests[node]) for node in (users - holders) | plan.sampled | job.adoptable}

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Scripts for the choice between a job with all costly nodes and one that follows the base plan."""
+"""Scripts for the nodes that each kind of worker gets."""
 
 import dataclasses
 

@@ -113,7 +113,8 @@ def choose_after_exhaustion(state: State, running: Running, event: events.Memory
 
 def _explain_staying(state: State, plan: Plan, route: Route, node: str) -> str:
     """Returns a clause if a route cannot take a prompt's node from ComfyUI, or ""."""
-    split, job = plan.find_split(), state.find_job(plan, route.place)
+    split = plan.find_split()
+    job = state.find_job(plan, route.place)
     is_split = route.engine is Engine.AGENT
     if is_split and split is None:
         return str(plan.split)

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from ....prompts import graph, moves
+from ....prompts import graph, settings
 from ....prompts.plan import PRELOAD_NODE, Cut, JobPlan, Plan, make_stand_in
 from ..placement import filters, situations
 from ..queued import Queued
@@ -88,7 +88,18 @@ def cancel_all(state: State) -> None:
 def _list_loaders(plan: Plan, job: JobPlan | None) -> graph.Prompt:
     """Returns a job's movable loaders, with the values of their constant inputs instead of links."""
     nodes = (node for node in job.users_loaders if node in plan.movable) if job else ()
-    return {node: moves.resolve_constants(plan.prompt, node) for node in nodes}
+    return {node: _resolve_constants(plan.prompt, node) for node in nodes}
+
+
+def _resolve_constants(prompt: graph.Prompt, node: str) -> graph.Node:
+    """Returns a loader with links only to computed values. It omits those that only place memory."""
+    inputs = {}
+    for name, given in prompt[node]["inputs"].items():
+        if (value := graph.read_constant(prompt, node, name)) is not None:
+            inputs[name] = value
+        elif graph.is_link(given) and not settings.places_memory(name):
+            inputs[name] = given
+    return make_stand_in(prompt[node]["class_type"], **inputs)
 
 
 def _cut(plan: Plan, job: JobPlan | None) -> Cut:
