@@ -54,7 +54,7 @@ CONSTANT_CALLS = re.compile(
     r"bytes|frozenset|getattr|object|property|staticmethod|tuple|(typing\.)?TypeVar|(dataclasses\.)?field|enum\.auto"
     r"|c_void_p|logging\.getLogger|operator\.attrgetter|os\.path\.\w+|re\.compile|struct\.Struct|torch\.device"
     r"|AnyType|Candidates|ChildStatus|Imports|Loaded|Origin|Permissions|Plan|Settings|Work|Host|failures\.Failure"
-    r"|Button|Gain|JsonFile|PackQuestion|Policy|Reason\.\w+|Scope"
+    r"|Button|Gain|JobPlan|JsonFile|PackQuestion|Policy|Refusal|Reason\.\w+|Scope"
 )
 MUTATORS = {"add", "append", "clear", "discard", "extend", "insert", "pop", "popitem", "remove", "setdefault", "update"}
 
