@@ -202,8 +202,8 @@ class CheckTurn(Turn):
         found = own.repetition
         job = self._dispatcher.query(lambda state: state.find_job(found.plan, gpu.name)) if gpu else None
         is_in_job = job is None or job.runs(found.image[0])  # A decoder that stays in ComfyUI is not.
-        data = self.request_direct_job(gpu if is_in_job else None, found.image)
-        if self._is_cancelled:
+        data = self._chooser.request_direct_job(gpu if is_in_job else None, found.image)
+        if self._chooser.is_cancelled:
             raise comfy.model_management.InterruptProcessingException
         names = {node: found.plan.movable[node].name for node in found.list_model_loaders()}
         if data is not None:

@@ -46,7 +46,7 @@ FAULTS = {
     "misspelt-setting": Fault("driver/settings.py", '"distorch.useOtherPCs"', '"distorch.useOtherPcs"', SERVED),
     "crashing-child": Fault("child/worker.py", "self._job = job", "self._job = {}", SERVED),
     "unprepared-turn": Fault("executor/followed_prompt.py", "turn.prepare(must_stay)", "self.prompt", SERVED),
-    "no-adoption": Fault("executor/turn.py", "await self._adoption.run(node, call, ", "await call(", SERVED),
+    "no-adoption": Fault("executor/ways/adopted_job.py", "await self._adoption.run(node, call, ", "await call(", SERVED),
     "replaced-model": Fault(
         "outputs/tracer.py",
         '[data, self._stamp_files({"inputs": data})]',
@@ -54,9 +54,9 @@ FAULTS = {
         f"{WRONG_JOBS}.test_the_outputs_of_a_replaced_model_are_not_used",
     ),
     "no-restart": Fault(
-        "executor/turn.py",
-        "if can_return and not self._running",
-        "if False and not self._running",
+        "executor/ways/split_model.py",
+        "return Restart(None, reason)",
+        "return None",
         f"{SPLIT_MODELS}.test_a_prompt_restarts_in_comfyui_after_its_pc_is_lost",
     ),
     "awaited-lost-pc": Fault(
@@ -182,14 +182,14 @@ FAULTS = {
         "test_child_process.Pipes.test_crash_does_not_get_the_output_of_an_earlier_job",
     ),
     "no-early-input": Fault(
-        "executor/turn.py",
-        "self._compute_inputs(item, missing, node_id)",
+        "executor/early_inputs.py",
+        "self._compute(item, missing, sampler)",
         "pass",
         f"{DIRECT_QUEUE}.test_a_packs_own_sampler_gets_an_upload",
     ),
     "endless-wait": Fault(
-        "executor/turn.py",
-        "self._is_cancelled = True",
+        "executor/ways/choice.py",
+        "self.is_cancelled = True",
         "pass",
         f"{DIRECT_QUEUE}.test_cancel_ends_the_wait_for_a_chosen_gpu",
     ),

@@ -22,6 +22,10 @@ from ...deferred import batches
 from ...host import provenance
 from ...recording.overrides import override
 from ...sampling import batching, known_code, rows
+from ..core import events
+from ..core.placement import situations
+from ..core.queued import Queued
+from ..driver.dispatcher import Dispatcher
 
 log = logging.getLogger("distorch")
 
@@ -31,15 +35,27 @@ _COUNTER: contextvars.ContextVar[Counter | None] = contextvars.ContextVar("disto
 class Counter:
     """Counts one prompt. Only ComfyUI's execution thread uses it."""
 
-    def __init__(self) -> None:
-        _install()
+    def __init__(self, is_on: bool = True) -> None:
+        if is_on:
+            _install()
+        self._is_on = is_on
         self._forwards: collections.Counter[int] = collections.Counter()  # By the number that ran side by side.
         self._windows: list[int] = []  # The forwards of each context window of the running step.
+
+    @classmethod
+    def begin(cls, dispatcher: Dispatcher, item: Queued) -> Counter:
+        """Returns a counter that is on only for the route Automatic, which alone needs the count."""
+        return cls(dispatcher.query(lambda state: situations.is_automatic(state, item)))
+
+    def report(self, dispatcher: Dispatcher) -> None:
+        if forwards := self.forwards_per_step:
+            log.debug("distorch: this prompt has made %d forwards per step", forwards)
+            dispatcher.post(events.ForwardsCounted(forwards))
 
     @contextlib.contextmanager
     def counting(self) -> Iterator[None]:
         """Surrounds a node."""
-        token = _COUNTER.set(self)
+        token = _COUNTER.set(self if self._is_on else None)
         try:
             yield
         finally:

@@ -234,7 +234,7 @@ class Hooks:
         if running.gpu:
             helpers.add(running.gpu)
         self._helpers |= helpers
-        remote = followed.turn.list_remote_nodes() if followed.turn else ()
+        remote = followed.turn.way.list_remote_nodes() if followed.turn else ()
         followed.sources.add(remote, list(map(Helper, helpers)))
         followed.sources.add_plan(followed.call.prompt, running.item.plan)
         if followed.has_keys:
@@ -261,7 +261,8 @@ class Hooks:
         item = dispatcher.find_item(entry, is_shared=route.place == TOGETHER)
         dispatcher.post(events.PromptBegan(item, len(dispatcher.queue.queue), route))
         dispatcher.start()
-        return RunningPrompt(item, times, route=route)
+        repeatable = dispatcher.query(lambda state: state.switch.list_repeatable_nodes(item.plan))
+        return RunningPrompt(item, times, repeatable, route=route)
 
     def _restart(self, call: Execution, running: RunningPrompt) -> None:
         """Moves a prompt to the route of its second run. The core learns of a return to ComfyUI only at its end."""

@@ -10,7 +10,6 @@ and --force-output-rerun ignores it. So the second run gets their results here, 
 from __future__ import annotations
 
 import asyncio
-import logging
 import re
 import textwrap
 from collections.abc import Container, Iterator, Mapping
@@ -20,7 +19,6 @@ import comfy.model_management
 import execution
 import nodes
 
-from ... import late
 from ...endpoint import faults
 from ...prompts import graph
 from ...prompts.plan import Plan
@@ -29,8 +27,6 @@ from ..core.queued import Inputs, Queued
 from ..driver.guard import logging_errors
 from ..reasons import Reason
 from .local import Call, Unavailable
-
-log = logging.getLogger("distorch")
 
 MAX_REASON_CHARACTERS = 200
 SCALARS = (str, int, float, type(None))
@@ -44,11 +40,13 @@ class Restart(NamedTuple):
 class FirstRun:
     """Records the nodes of a prompt's first run, and keeps them from running again in the second one."""
 
-    def __init__(self, item: Queued) -> None:
+    def __init__(self, item: Queued, repeatable: Container[str]) -> None:
+        """repeatable has the nodes that are known to have no side effects. It counts only for the builders."""
         self.builders = list_builders(item.plan, item.prompt)
         self.reused: set[str] = set()  # The nodes whose first results the second run has taken.
         self.keys: dict[str, Any] = {}  # Of ComfyUI's cache in the first run, by node. The method end sets them.
         self._item = item
+        self._repeatable = repeatable
         self._called: set[str] = set()  # The nodes whose functions have returned, including those of expansions.
         self._results: dict[str, Any] = {}  # Of get_output_data, by node.
 
@@ -89,6 +87,10 @@ class FirstRun:
                 return f"{self._name(node)} has added an output node that has not run yet"
         return ""
 
+    def find_unrepeatable_builder(self) -> str:
+        """Returns a finished node that would build its model again with other loaders and must not, or ""."""
+        return min((node for node in self.builders & self._called if not self._is_repeatable(node)), default="")
+
     def end(self, cache: Any, shown: Container[str], pending: Mapping[str, list[Any]]) -> None:
         """Takes the finished nodes' results from ComfyUI's cache, which must still have the first run's keys.
 
@@ -116,18 +118,21 @@ class FirstRun:
             self.reused.add(node)
             return self._results.pop(node)
         if node in self._called and not self._is_repeatable(node):
-            kind = self._item.plan.classes.get(node)
-            if kind is None or node not in self.builders or kind.is_output or kind.obstacle:
-                twice = Reason.WOULD_RUN_TWICE(node=self._name(node))
-                raise Unavailable(f"{cause}\n\ndistorch: The prompt cannot restart, because {twice}. Queue it again.")
-            log.warning("distorch: %s runs a second time, to build its model for another route", self._name(node))
-            late.show("ran twice, because the prompt has restarted")
+            raise self.refuse(node, cause)
         return await call(instance, inputs)
+
+    def refuse(self, node: str, cause: str) -> Unavailable:
+        """Returns the error of a prompt that cannot restart after a failure, because a node must not run again."""
+        twice = Reason.WOULD_RUN_TWICE(node=self._name(node))
+        return Unavailable(f"{cause}\n\ndistorch: The prompt cannot restart, because {twice}. Queue it again.")
 
     def _is_repeatable(self, node: str) -> bool:
         plan = self._item.plan
         kind = plan.classes.get(node)
-        return kind is not None and not kind.is_output and (kind.is_pure or node in plan.movable)
+        if kind is None or kind.is_output:
+            return False
+        is_known_builder = node in self.builders and node in self._repeatable and not kind.obstacle
+        return kind.is_pure or node in plan.movable or is_known_builder
 
     def _name(self, node: str) -> str:
         """The id of a node of an expansion begins with its parent's."""

@@ -20,6 +20,7 @@ from .restart import FirstRun, Restart
 class RunningPrompt:
     item: Queued
     times: PromptTime
+    repeatable: Collection[str] = ()  # See Switch.list_repeatable_nodes.
     gpu: str = ""  # It is set if one other GPU computes in ComfyUI's place, with a job or a split model.
     reader: JobReader | None = None  # It is set if that GPU has a job.
     fallback_reason: str = ""  # Why it has left the cluster.
@@ -29,7 +30,12 @@ class RunningPrompt:
     first_run: FirstRun = dataclasses.field(init=False)
 
     def __post_init__(self) -> None:
-        self.first_run = FirstRun(self.item)
+        self.first_run = FirstRun(self.item, self.repeatable)
+
+    @property
+    def has_returned(self) -> bool:
+        """Whether it restarts with ComfyUI's own models, because its split model has failed."""
+        return self.restart is not None and self.restart.route is None
 
     def describe_end(self, is_success: bool, waiting_ids: Collection[str]) -> PromptEnded:
         reader = self.reader

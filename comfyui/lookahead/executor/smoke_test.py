@@ -34,7 +34,6 @@ from ...prompts import planner
 from ...prompts.plan import NO_JOB, Mode, WorkerKind
 from ..core import actions
 from ..core.options import Imports, Permissions
-from ..core.placement.routes import Route
 from ..core.queued import Inputs, Queued
 from ..core.retries import failures
 from ..core.workers.job import Phase
@@ -52,6 +51,9 @@ from .output_adoption import OutputAdoption
 from .running import RunningPrompt
 from .substituter import Substituter
 from .turn import Turn
+from .ways.adopted_job import AdoptedJob
+from .ways.choice import KeptFiles
+from .ways.way import Way
 
 log = logging.getLogger("distorch")
 
@@ -256,10 +258,12 @@ class _QuietAdoption(OutputAdoption):
         self.has_hits = True
 
 
+class _QuietJob(AdoptedJob):
+    adoption_class = _QuietAdoption
+
+
 class _TestTurn(Turn):
     """It takes a readiness job in the place of the job that the core would choose."""
-
-    adoption_class = _QuietAdoption
 
     def __init__(self, dispatcher: Dispatcher, tracer: Tracer, call: adapter.Execution, data: JobData) -> None:
         plan = planner.make_plan(call.prompt, call.outputs, Catalog(Permissions(), Imports()), Mode.OTHER_PCS)
@@ -272,19 +276,20 @@ class _TestTurn(Turn):
         self.received: torch.Tensor | None = None  # By the last node.
         self.has_seen_progress = False
         self._data = dataclasses.replace(data, job=job)
+        self._tracer = tracer
 
-    def _ask_placement(self, must_stay: bool) -> tuple[JobData | None, actions.Placed]:
+    def _choose_way(self, must_stay: bool) -> tuple[Way, KeptFiles]:
         job = self._data.job
         placement = actions.Placement(job.gpu, (), frozenset(job.cut.prompt), keeps_loaders=True)
-        return self._data, actions.Placed(placement, Route())
+        return _QuietJob(self._dispatcher, self.running, self._substituter, self._tracer, placement, self._data), ()
 
     def start_handler(self, node_id: str, state: Any, prompt_id: str) -> None:
         self.has_seen_progress = True
 
     async def run_node(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
-        if node == readiness_job.TARGET and self._adoption is not None:
+        if node == readiness_job.TARGET:
             self.received = inputs["latent"][0]["samples"]
-            self.running.fallback_reason = self._adoption.reason
+            self.running.fallback_reason = self.way.fallback_reason
         return await super().run_node(node, call, instance, inputs)
 
 

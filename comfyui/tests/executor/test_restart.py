@@ -17,21 +17,30 @@ import nodes
 import torch
 from prompts import CLASSES, node, plan_of, unchanged
 
+from comfyui.endpoint import state as endpoint_state
 from comfyui.errors import ClusterError
+from comfyui.lookahead.core.actions import Placement
+from comfyui.lookahead.core.placement.switch import Switch
 from comfyui.lookahead.core.queued import Queued
 from comfyui.lookahead.executor import adapter, hooks, restart
 from comfyui.lookahead.executor.followed_prompt import FollowedPrompt
 from comfyui.lookahead.executor.local import Unavailable
 from comfyui.lookahead.executor.running import RunningPrompt
+from comfyui.lookahead.executor.substituter import Substituter
+from comfyui.lookahead.executor.ways.split_model import SplitModel
 from comfyui.prompts.plan import NodeClass
 
 IMAGE = [[torch.ones(1)]], {}, False, False
 
 
 class FinishedNodes(unittest.IsolatedAsyncioTestCase):
+    def setUp(self):
+        self.switch = Switch(None, None)
+
     def begin(self, **changes):
         prompt = unchanged(**changes)
-        self.first_run = restart.FirstRun(Queued("", 0, prompt, plan_of(prompt), {}))
+        self.item = Queued("", 0, prompt, plan_of(prompt), {})
+        self.first_run = restart.FirstRun(self.item, self.switch.list_repeatable_nodes(self.item.plan))
         self.again = mock.AsyncMock(return_value="it ran again")
 
     async def finish(self, name, result=IMAGE):
@@ -102,21 +111,58 @@ class FinishedNodes(unittest.IsolatedAsyncioTestCase):
             self.end("save", shown=shown)
             self.assertEqual(await self.ask("save"), result)
 
-    async def test_a_packs_patch_runs_again_with_a_warning_unless_it_is_an_output_node(self):
-        self.enterContext(mock.patch.dict(CLASSES, SavingPatch=NodeClass(("MODEL",), is_output=True)))
-        self.begin(
-            patch=node("OtherCycler", model=["model", 0]),
-            saving=node("SavingPatch", model=["patch", 0]),
-            sampler=node("KSampler", model=["saving", 0], positive=["text", 0]),
+    async def build(self, class_name, kind, has_served=False):
+        """Runs a pack's node that builds a model. has_served tells whether a worker has run its class before."""
+        self.enterContext(mock.patch.dict(CLASSES, {class_name: kind}))
+        changes = {
+            "patch": node(class_name, model=["model", 0]),
+            "sampler": node("KSampler", model=["patch", 0], positive=["text", 0]),
+        }
+        self.switch = Switch(None, None)
+        if has_served:
+            cut = types.SimpleNamespace(prompt=changes)
+            self.switch.record(mock.Mock(cut=cut, list_nodes=lambda: ["patch"]))
+        self.begin(**changes)
+        self.assertEqual(self.first_run.find_unrepeatable_builder(), "")
+        await self.finish("patch")
+
+    async def test_a_packs_builder_runs_again_only_if_it_is_known_to_have_no_side_effect(self):
+        unknown = NodeClass(("MODEL",))
+        cases = (
+            ("Patch", unknown, False, False),
+            ("Patch", unknown, True, True),
+            ("Patch", NodeClass(("MODEL",), is_pure=True), False, True),
+            ("Patch", NodeClass(("MODEL",), may_change=True), True, False),
+            ("Patch", NodeClass(("MODEL",), is_output=True), True, False),
+            ("Power Lora Loader (rgthree)", unknown, False, True),
         )
-        for name in ("patch", "saving"):
-            await self.finish(name)
-        self.end("patch", "saving")
-        with self.assertLogs("distorch", "WARNING") as logs:
-            self.assertEqual(await self.ask("patch"), "it ran again")
-        self.assertRegex(logs.output[0], "OtherCycler.* runs a second time")
-        with self.assertRaises(Unavailable):
-            await self.ask("saving")
+        for *case, runs_again in cases:
+            with self.subTest(case):
+                await self.build(*case)
+                self.assertEqual(self.first_run.find_unrepeatable_builder(), "" if runs_again else "patch")
+                self.end("patch")
+                with contextlib.nullcontext() if runs_again else self.assertRaises(Unavailable):
+                    self.assertEqual(await self.ask("patch"), "it ran again")
+
+    async def fail_split_model(self):
+        """Returns the restart after a sampler's failure. It notes whether that sampler would wait for its PC."""
+        running = RunningPrompt(self.item, mock.Mock())
+        running.first_run = self.first_run
+        way = SplitModel(mock.Mock(), running, Substituter(), Placement("attic", (), frozenset(self.item.prompt)))
+        with mock.patch.object(endpoint_state.waiter, "disabled") as disabled:
+            await way.run_node("sampler", mock.AsyncMock(), None, {})
+        self.waits = not disabled.called
+        return way.choose_restart("sampler", ClusterError("attic is lost"))
+
+    async def test_a_split_model_waits_for_its_pc_instead_of_repeating_an_unknown_builder(self):
+        await self.build("Patch", NodeClass(("MODEL",)))
+        with self.assertRaisesRegex(Unavailable, r"(?s)attic is lost.*\(Patch\) would run twice"):
+            await self.fail_split_model()
+        self.assertTrue(self.waits)
+        await self.build("LoraLoader|pysssss", NodeClass(("MODEL",)))
+        with self.assertLogs("distorch", "WARNING"):
+            self.assertEqual(await self.fail_split_model(), restart.Restart(None, "attic is lost"))
+        self.assertFalse(self.waits)
 
     async def test_an_output_node_of_an_expansion_must_have_run(self):
         self.begin()

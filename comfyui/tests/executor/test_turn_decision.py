@@ -13,6 +13,8 @@ from scripted import make_gpu
 from comfyui.lookahead.core.actions import Choice, Decision
 from comfyui.lookahead.core.events import TurnReached
 from comfyui.lookahead.core.gpus import Household
+from comfyui.lookahead.core.queued import Queued
+from comfyui.lookahead.executor.running import RunningPrompt
 from comfyui.lookahead.executor.turn import Turn
 from comfyui.prompts.plan import Plan
 
@@ -28,9 +30,9 @@ class Waiting(unittest.TestCase):
         self.addCleanup(comfy.model_management.interrupt_current_processing, False)
         dispatcher = types.SimpleNamespace(decide=cancel_while_waiting, post=lambda event: [])
         substituter = types.SimpleNamespace(served=types.SimpleNamespace(describe_repetition=lambda find: ""))
-        running = types.SimpleNamespace(item=types.SimpleNamespace(plan=Plan(), extra_data={}), restart=None)
+        running = RunningPrompt(Queued("", 0, {}, Plan(), {}), None)
         turn = Turn(dispatcher, substituter, None, None, running, types.SimpleNamespace(get_local=None))
-        self.assertIsNone(turn._await_decision(TurnReached()))
+        self.assertIsNone(turn._chooser._await_decision(TurnReached()))
         comfy.model_management.interrupt_current_processing(False)  # ComfyUI does this when it begins the prompt.
         with unittest.mock.patch("comfy_execution.progress.add_progress_handler"):
             turn.begin()

@@ -20,6 +20,16 @@ from ..workers.job import Job
 
 # KJNodes' node only chooses an attention kernel. A whole video in the background would be a long wait for that proof.
 SAGE_NODE = "PathchSageAttentionKJ"
+# These nodes of other packs only read LoRA files and patch a clone of the model. A language model has read their source.
+LORA_LOADERS = (
+    "CR Apply LoRA Stack",
+    "CR Load LoRA",
+    "Lora Loader Stack (rgthree)",
+    "LoraLoader|pysssss",
+    "LoraTagLoader",
+    "Power Lora Loader (rgthree)",
+    "easy loraStackApply",
+)
 MAX_WORKFLOWS = 32
 # A queue is slow if its delegated nodes exceed their baselines by both margins. A baseline is a best time.
 SLOW_RATIO = 1.1
@@ -103,6 +113,21 @@ class Switch:
         for gpus in (workflow.warm, workflow.complete, workflow.tried):
             gpus.discard(gpu)
 
+    def list_repeatable_nodes(self, plan: Plan) -> set[str]:
+        """Returns the nodes that are known to have no side effects, so that a restart may run them a second time.
+
+        A job proves only that a node writes no file and opens no connection. A builder with IS_CHANGED may also count
+        its runs, as a node that cycles through LoRAs does.
+        """
+        builders = {node for node, _ in plan.objects}
+        repeatable = set(plan.movable)
+        for node, value in plan.prompt.items():
+            kind = plan.classes[node]
+            is_clean = value["class_type"] in self._clean_classes and not (kind.may_change and node in builders)
+            if kind.is_pure or is_clean or value["class_type"] in LORA_LOADERS:
+                repeatable.add(node)
+        return repeatable
+
     def find_untried_node(self, plan: Plan) -> str:
         """Names a node that takes or builds a model and may have side effects, or returns "".
 
@@ -110,10 +135,10 @@ class Switch:
         """
         builders = {node for node, _ in plan.objects}
         split = plan.find_split()
-        for node, value in plan.prompt.items():
+        repeatable = self.list_repeatable_nodes(plan)
+        for node in plan.prompt:
             has_model = node in builders or plan.takes_model(node)
-            is_known = plan.classes[node].is_pure or node in plan.movable or value["class_type"] in self._clean_classes
-            if has_model and not is_known and split and node in split.nodes:
+            if has_model and node not in repeatable and split and node in split.nodes:
                 return graph.describe_node(plan.prompt, node)
         return ""
 

@@ -33,7 +33,7 @@ SHORT_LIMITS = (
     "forwards.replicas.TIMEOUT_SECONDS",
     "lookahead.driver.hardware.claims.VACATE_SECONDS",
     "lookahead.driver.hardware.gpus.TIMEOUT_SECONDS",
-    "lookahead.executor.turn.ASK_SECONDS",
+    "lookahead.executor.ways.choice.ASK_SECONDS",
 )
 
 

@@ -1,0 +1,53 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""ComfyUI computes a prompt with its own models, and a partner's worker computes some rows of each step."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Set
+from typing import Any
+
+from ....forwards import call_cache
+from ...core import events
+from ...core.placement.routes import Engine
+from ...core.queued import Inputs
+from ...core.timing.forecast import HERE
+from ...driver.dispatcher import Dispatcher
+from ..counting import Counter
+from ..local import Call
+from ..running import RunningPrompt
+from ..shared_steps import SharedSampling
+from .way import FindOutputs, Way
+
+
+class SharedForward(Way):
+    """A partner's failure needs no restart, because ComfyUI then computes that partner's rows."""
+
+    def __init__(self, dispatcher: Dispatcher, running: RunningPrompt, samplings: Mapping[str, SharedSampling]) -> None:
+        """samplings has each sampler with a partner."""
+        super().__init__(dispatcher, running)
+        self._samplings = samplings
+        self._counter = Counter(is_on=False)
+
+    def begin(self) -> None:
+        self._counter = Counter.begin(self._dispatcher, self._item)
+        self._dispatcher.post(events.TurnPlaced())
+        self._running.partners.update(sampling.partner.gpu for sampling in self._samplings.values())
+
+    async def run_node(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
+        sampling = self._samplings.get(node)
+        with call_cache.handling(None if sampling is None else sampling.handle), self._counter.counting():
+            return await call(instance, inputs)
+
+    def describe_sampling(self, sampler: str) -> events.SamplingEnded:
+        sampling = self._samplings.get(sampler)
+        if sampling is None or not sampling.is_divided:
+            return events.SamplingEnded(sampler, HERE, Engine.COMFYUI)
+        return events.SamplingEnded(sampler, HERE, Engine.COMFYUI, sampling.partner, sampling.has_replaced_partner)
+
+    def list_remote_nodes(self) -> Collection[str]:
+        return self._samplings.keys()
+
+    def finish(self, computed: Set[str], find_outputs: FindOutputs) -> None:
+        self._counter.report(self._dispatcher)

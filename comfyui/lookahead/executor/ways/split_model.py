@@ -1,0 +1,121 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""ComfyUI runs a prompt with replaced loaders, whose models the agents compute."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Collection
+from typing import Any
+
+from ....endpoint import state as endpoint_state
+from ....errors import ClusterError
+from ....prompts import graph
+from ...core import events
+from ...core.actions import Placement
+from ...core.placement.routes import Cause, Engine
+from ...core.queued import Inputs
+from ...core.timing.estimates import TOGETHER
+from ...core.timing.forecast import HERE
+from ...driver.dispatcher import Dispatcher
+from .. import restart
+from ..local import Call
+from ..restart import Restart
+from ..running import RunningPrompt
+from ..substituter import Substituter
+from ..substitution import Substitution
+from .way import Way
+
+log = logging.getLogger("distorch")
+
+
+class SplitModel(Way):
+    """After a failure, the prompt restarts with ComfyUI's own models. If it cannot, a node waits for an absent PC."""
+
+    substitution: Substitution
+
+    def __init__(
+        self, dispatcher: Dispatcher, running: RunningPrompt, substituter: Substituter, placement: Placement
+    ) -> None:
+        super().__init__(dispatcher, running)
+        self.substitution = substituter.substitute(self._item, placement)
+        self._placement = placement
+        self._may_return = not running.route.is_required and self._earlier is None
+
+    def begin(self) -> None:
+        running = self._running
+        running.times.is_substituted = True
+        running.times.first_step_ahead = None
+        if not (gpu := self._placement.gpu):
+            self._dispatcher.post(events.TurnPlaced())
+            return
+        dropped = f" and does not apply {', '.join(self.substitution.dropped)}" if self.substitution.dropped else ""
+        repetition = self._describe_repetition(self._placement)
+        running.gpu = gpu
+        running.times.place = f"sampled on {gpu}, which rounds differently{dropped}; {repetition}"
+        self._dispatcher.post(events.TurnPlaced(None, gpu, is_delegated=True))  # The core cancels the jobs there.
+        self._dispatcher.effects.await_freed_gpus()
+
+    async def run_node(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
+        with contextlib.ExitStack() as stack:
+            if node in self.substitution.moved:
+                stack.enter_context(endpoint_state.waiter.watching(self._explain_gpu_loss))
+                if self._may_return and not self._running.first_run.find_unrepeatable_builder():
+                    stack.enter_context(endpoint_state.waiter.disabled())
+            self._check(node)
+            return await call(instance, inputs)
+
+    def _check(self, node: str) -> None:
+        """Raises an error if the cluster must not compute a node."""
+
+    def _explain_gpu_loss(self) -> str:
+        return self._dispatcher.query(lambda state: state.running.gpu_loss if state.running else "")
+
+    def describe_sampling(self, sampler: str) -> events.SamplingEnded:
+        placement = self._placement
+        if sampler not in placement.on_cluster:
+            return events.SamplingEnded(sampler, HERE, Engine.COMFYUI)
+        shares = "" if placement.gpu else self._running.times.describe_run(sampler).shares
+        return events.SamplingEnded(sampler, placement.gpu or TOGETHER, placement.engine, shares=shares)
+
+    def list_remote_nodes(self) -> Collection[str]:
+        return self._placement.on_cluster
+
+    def choose_restart(self, node: str, error: Exception) -> Restart | None:
+        first_run = self._running.first_run
+        if not self._may_return or node not in self.substitution.moved or first_run.find_obstacle():
+            return super().choose_restart(node, error)
+        if builder := first_run.find_unrepeatable_builder():
+            if isinstance(error, ClusterError):
+                raise first_run.refuse(builder, str(error)) from error
+            return super().choose_restart(node, error)
+        name = graph.describe_node(self._item.prompt, node)
+        reason = self._running.fallback_reason = restart.describe_cause(error, self._placement.gpu)
+        log.warning("distorch: the prompt restarts with ComfyUI's own models after a failure of %s: %s", name, reason)
+        return Restart(None, reason)
+
+
+class VideoGroup(SplitModel):
+    """All GPUs together compute a video that ComfyUI could compute alone. So their result must pass a check."""
+
+    def __init__(
+        self, dispatcher: Dispatcher, running: RunningPrompt, substituter: Substituter, placement: Placement, cache: Any
+    ) -> None:
+        super().__init__(dispatcher, running, substituter, placement)
+        self._cache = cache
+
+    def _check(self, node: str) -> None:
+        """A picked video returns without a check, but not to a model that has failed one."""
+        if not self._may_return:
+            return
+        household = self._dispatcher.query(lambda state: state.household)
+        if self._running.route.cause is Cause.SPEED:
+            self._dispatcher.checks.group.verify(self._item, node, household, self._read_output)
+        else:
+            self._dispatcher.checks.group.refuse_failed(self._item, node, household)
+
+    def _read_output(self, link: graph.Link) -> Any:
+        node, socket = link
+        return self._cache.get_local(node).outputs[socket][0]
