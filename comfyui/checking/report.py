@@ -32,7 +32,7 @@ from ..lookahead import state as lookahead_state
 from ..lookahead.core.actions import Topic
 from ..lookahead.core.retries import failures
 from ..setup.route_table import add_route
-from . import report_history, report_route, store
+from . import report_events, report_history, report_route, store
 from . import state as checking_state
 from .report_redaction import redact
 
@@ -173,6 +173,7 @@ def _describe_lookahead(clean: Callable[..., str], prompts: list[dict[str, Any]]
             {"time": _format_time(offset + e.time), **report_history.describe_failure(e, clean)} for e in entries
         ],
         "last_queue": _pick(status.get("last_queue", {}), "prompts", "seconds", "alone_seconds", "shares"),
+        "event_log": report_events.describe(hooks.dispatcher.read_event_log()),
     }
 
 

@@ -46,7 +46,7 @@ FAULTS = {
     "misspelt-setting": Fault("driver/settings.py", '"distorch.useOtherPCs"', '"distorch.useOtherPcs"', SERVED),
     "crashing-child": Fault("child/worker.py", "self._job = job", "self._job = {}", SERVED),
     "unprepared-turn": Fault("executor/followed_prompt.py", "turn.prepare(must_stay)", "self.prompt", SERVED),
-    "no-adoption": Fault("executor/ways/adopted_job.py", "await self._adoption.run(node, call, ", "await call(", SERVED),
+    "no-adoption": Fault("executor/ways/adopted_job.py", "self._adoption.run(node, call, ", "call(", SERVED),
     "replaced-model": Fault(
         "outputs/tracer.py",
         '[data, self._stamp_files({"inputs": data})]',

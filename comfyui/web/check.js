@@ -103,7 +103,7 @@ export const startCheck = makeHandler(TITLE, async () => {
 
 export const saveReport = makeHandler("Save a report", async () => {
   const text = JSON.stringify(await readAnswer(api.fetchApi("/distorch/report")), null, 2);
-  const href = `data:application/json;charset=utf-8,${encodeURIComponent(text)}`;
+  const href = URL.createObjectURL(new Blob([text], { type: "application/json" })); // A data URL may be too long.
   element("a", { href, download: "distorch-report.json" }).click();
 });
 

@@ -40,8 +40,7 @@ class State:
     def __init__(self) -> None:
         self.now = 0.0
         self.outbox = Outbox()
-        # No backoff expires while the user is away, because a retry would start children that no prompt needs.
-        self.backoffs = Backoffs(lambda: self.last_use + IDLE_SECONDS if self.is_user_away else self.now)
+        self.backoffs = Backoffs(self._read_backoff_clock)
 
         # The plans of prompts depend on these.
         self.settings = Settings()
@@ -97,6 +96,10 @@ class State:
         self.notes = Notes(self.outbox)
         self.routing = Routing()
         self.switch = Switch(self.outbox, self.backoffs)
+
+    def _read_backoff_clock(self) -> float:
+        """No backoff expires while the user is away, because a retry would start children that no prompt needs."""
+        return self.last_use + IDLE_SECONDS if self.is_user_away else self.now
 
     # The following methods are about prompts.
 

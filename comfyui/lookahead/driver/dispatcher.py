@@ -22,7 +22,7 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, TypeVar
 
 from ...endpoint import state as endpoint_state
@@ -39,6 +39,7 @@ from ..view import overview
 from . import settings
 from .checks import Checks
 from .effects import Effects
+from .event_log import EventLog, Segment
 from .guard import logging_errors
 from .hardware import claims, gpus
 from .planning import input_files, list_file
@@ -76,6 +77,7 @@ class Dispatcher:
         )
         self.poller = Poller(self)
         self._scheduler = Scheduler()
+        self._event_log = EventLog(self._scheduler)
         self._failed_events: set[type[events.Event]] = set()  # The core has raised an error for these.
         self._lock = threading.Condition()  # It is notified after each step.
         self._first_start = threading.Lock()  # It is acquired once, and never released.
@@ -108,7 +110,7 @@ class Dispatcher:
 
     def _step(self, event: events.Event) -> list[actions.Action]:
         try:
-            return self._scheduler.step(self.clock(), event)
+            return self._event_log.step(self.clock(), event)
         except Exception:
             level = logging.DEBUG if type(event) in self._failed_events else logging.ERROR  # It may recur at each tick.
             self._failed_events.add(type(event))
@@ -242,6 +244,10 @@ class Dispatcher:
         content["checks"] = self.checks.describe(household, stored.uses_other_gpus)
         content["unknown_entries"] = list_file.list_unknown_entries(stored.permissions.listed)
         return content
+
+    def read_event_log(self) -> Sequence[Segment]:
+        with self._lock:
+            return self._event_log.list_segments()
 
     def read_history(self) -> tuple[float, list[Record], list[failures.Entry]]:
         """Returns the clock's time, the records of the recent prompts and the recent failures."""

@@ -20,7 +20,7 @@ from ..workers.job import Job
 
 # KJNodes' node only chooses an attention kernel. A whole video in the background would be a long wait for that proof.
 SAGE_NODE = "PathchSageAttentionKJ"
-# These nodes of other packs only read LoRA files and patch a clone of the model. A language model has read their source.
+# These nodes of other packs only read LoRA files and patch a clone of the model. A language model has read them.
 LORA_LOADERS = (
     "CR Apply LoRA Stack",
     "CR Load LoRA",

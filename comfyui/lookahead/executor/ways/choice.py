@@ -55,7 +55,7 @@ class WayChooser:
         running: RunningPrompt,
         early_inputs: EarlyInputs,
     ) -> None:
-        self.is_cancelled = False  # The user has cancelled the prompt during a wait, which has taken the interrupt flag.
+        self.is_cancelled = False  # During a wait, which has then taken ComfyUI's interrupt flag.
         self._dispatcher = dispatcher
         self._substituter = substituter
         self._keys = call_keys
