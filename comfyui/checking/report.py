@@ -31,6 +31,7 @@ from ..host.running_prompt import CHILD_VARIABLE
 from ..lookahead import state as lookahead_state
 from ..lookahead.core.actions import Topic
 from ..lookahead.core.retries import failures
+from ..lookahead.driver.event_log import Segment
 from ..setup.route_table import add_route
 from . import report_events, report_history, report_route, store
 from . import state as checking_state
@@ -173,8 +174,16 @@ def _describe_lookahead(clean: Callable[..., str], prompts: list[dict[str, Any]]
             {"time": _format_time(offset + e.time), **report_history.describe_failure(e, clean)} for e in entries
         ],
         "last_queue": _pick(status.get("last_queue", {}), "prompts", "seconds", "alone_seconds", "shares"),
-        "event_log": report_events.describe(hooks.dispatcher.read_event_log()),
+        "event_log": _describe_event_log(hooks.dispatcher.read_event_log()),
     }
+
+
+def _describe_event_log(segments: Iterable[Segment]) -> list[dict[str, Any]]:
+    try:
+        return report_events.describe(segments)
+    except Exception:  # The core's state may be the reason for this report.
+        logging.getLogger("distorch").exception("distorch: cannot add the scheduler's events to the report")
+        return []
 
 
 def _describe_agent_error(entry: dict[str, Any], clean: Callable[..., str]) -> dict[str, Any]:

@@ -38,7 +38,8 @@ Copy = Any
 Shape = tuple[str, ...]
 
 PACK = __name__.removesuffix("lookahead.driver.snapshots")  # ComfyUI names it after its folder. It ends with a dot.
-MODULES = ("lookahead.core.", "lookahead.reasons", "prompts.")  # Objects of any other module are opaque.
+# The core looks only into the objects of these modules. Those of any other one are opaque.
+MODULES = ("lookahead.core.", "lookahead.reasons.", "prompts.", "gain.steps.")
 ATOMS = frozenset((type(None), bool, int, float, str))
 IMMUTABLE = (Household, Settings, origins.Origin)  # The frozen classes of the package prompts are too.
 SAFETENSORS = ".safetensors"
