@@ -114,7 +114,7 @@ class Copier:
         self._shared: dict[int, tuple[weakref.ref[Any], Shared]] = {}  # By id.
 
     def copy(self, value: Any) -> Copy:
-        cls = type(value)
+        cls: type = type(value)
         return value if cls in ATOMS else _choose_method(cls)(self, value)
 
     def expand(self, value: Any) -> Copy:

@@ -10,6 +10,7 @@ while it is read, except for hashing.
 import collections
 import dataclasses
 import importlib
+import inspect
 import itertools
 import json
 from typing import NamedTuple
@@ -92,7 +93,9 @@ class _Reader:
         if cls is Job and fields["id"] in self.jobs:
             return self.jobs[fields["id"]]
         made = self._objects[index] = object.__new__(cls)  # Its fields may refer to it.
-        vars(made).update({name: self.read(field) for name, field in fields.items()})
+        for name, field in fields.items():
+            if not inspect.isfunction(getattr(cls, name, None)):  # Otherwise the rig has wrapped a method.
+                vars(made)[name] = self.read(field)
         return made
 
 
