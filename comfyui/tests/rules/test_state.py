@@ -22,6 +22,7 @@ EXCEPTIONS = {
         "deferred/prefetch.py:_thread",
         "forwards/call_cache.py:_HANDLER",
         "forwards/model_calls.py:_scheduling",
+        "forwards/outcome.py:_COLLECTED",
         "gain/timing.py:_RUNNING",
         "lookahead/driver/planning/remote_loras.py:_IS_LOADING",
         "lookahead/executor/adapter.py:_own_flight",
@@ -47,17 +48,13 @@ EXCEPTIONS = {
         "recording/recorder.py:OUTSIDE",
     ),
     "it is the time of ComfyUI's start": ("lookahead/driver/planning/sources.py:START_TIME",),
-    "a child sets it once, at its start": (
-        "lookahead/child/worker.py:endpoint_state.list_excluded_gpus",
-        "lookahead/child/worker.py:sharing.Sharing.is_enabled",
-    ),
 }
 # The calls that may make a constant. The result of any other call counts as state.
 CONSTANT_CALLS = re.compile(
     r"bytes|frozenset|getattr|object|property|staticmethod|tuple|(typing\.)?TypeVar|(dataclasses\.)?field|enum\.auto"
     r"|c_void_p|logging\.getLogger|operator\.attrgetter|os\.path\.\w+|re\.compile|struct\.Struct|torch\.device"
     r"|AnyType|Candidates|ChildStatus|Imports|Loaded|Origin|Permissions|Plan|Settings|Work|Host|failures\.Failure"
-    r"|Button|Gain|JsonFile|PackQuestion|Policy|Reason\.\w+|Scope"
+    r"|Button|Gain|JobPlan|JsonFile|PackQuestion|Policy|Refusal|Reason\.\w+|Scope"
 )
 MUTATORS = {"add", "append", "clear", "discard", "extend", "insert", "pop", "popitem", "remove", "setdefault", "update"}
 
