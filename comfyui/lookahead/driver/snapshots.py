@@ -37,7 +37,7 @@ from ..reasons import Clause
 Copy = Any
 Shape = tuple[str, ...]
 
-PACK = __name__.removesuffix("lookahead.driver.snapshots")  # ComfyUI names it after its folder. It ends with a dot.
+PACK = __name__[: -len("lookahead.driver.snapshots")]  # ComfyUI names it after its folder. It ends with a dot.
 # The core looks only into the objects of these modules. Those of any other one are opaque.
 MODULES = ("lookahead.core.", "lookahead.reasons.", "prompts.", "gain.steps.")
 ATOMS = frozenset((type(None), bool, int, float, str))

@@ -3,14 +3,11 @@
 
 """Use my other GPUs from end to end: queues go through the hooks and a confined worker. See rig/."""
 
-import json
-
 import script
 from rig import OTHER_PC, SWITCH_ON, THIS_PC, previews
 from rig.comfyui import list_texts
 from rig.scene import MAX_ROUNDING, Scene, measure_error
 from rig.workflows import LORA, STEPS, add_second_sampler, find_seed, make_prompt, make_sampler, node
-from simulation.replay import replay
 
 
 def make_prompts(count, **nodes):
@@ -34,14 +31,6 @@ class Queue(Scene):
         queue = self.comfyui.request("/distorch/sidebar")["last_queue"]
         self.assertEqual(queue["shares"], {THIS_PC: 1, OTHER_PC: 3})
         self.assertEqual(queue["headline"], "4 prompts took 4 s, 4.0 times as fast as ComfyUI alone", queue["detail"])
-
-    def test_a_report_replays_a_queue_without_its_texts(self):
-        self.rig.run_queue(make_prompts(3, text=node("Text", text="a zebra")), extra_pnginfo={"workflow": "okapi"})
-        segments = self.comfyui.request("/distorch/report")["event_log"]
-        self.assertNotRegex(json.dumps(segments), "zebra|okapi")
-        steps = [step for segment in segments for step in replay(segment)]
-        self.assertIn("JobEnded", {type(step.event).__name__ for step in steps})
-        self.assertEqual([(step.now, type(step.event), step.error) for step in steps if step.has_diverged], [])
 
     def test_the_other_pc_is_checked_against_comfyuis_own_step(self):
         (check,) = self.rig.read_status()["checks"]

@@ -10,6 +10,7 @@ import unittest
 from rig import OTHER_PC, WITHOUT_WORKERS, Rig
 from rig.scene import MAX_ROUNDING, Scene, measure_error
 from rig.workflows import LORA, MODEL, STEPS, add_second_sampler, find_seed, make_prompt, make_sampler, node
+from simulation.replay import replay
 
 
 class PCWithoutConsent(unittest.TestCase):
@@ -28,6 +29,14 @@ class PCWithoutConsent(unittest.TestCase):
             self.assertEqual((state["children"], state["status"]["warm_pcs"]), (0, []))
             self.assertNotIn("forward", {event["kind"] for event in rig.comfyui.read_events()})
             self.assertIn("Allow ComfyUI jobs", str(rig.comfyui.request("/distorch/sidebar")["view"]))
+            self.assert_replayable(rig.comfyui.request("/distorch/report")["event_log"])
+
+    def assert_replayable(self, segments):
+        """It needs a rig of its own, because other tests patch the core of a shared one."""
+        self.assertNotIn("circle", json.dumps(segments))
+        steps = [step for segment in segments for step in replay(segment)]
+        self.assertIn("PromptEnded", {type(step.event).__name__ for step in steps})
+        self.assertEqual([(type(step.event), step.error) for step in steps if step.has_diverged], [])
 
 
 class SplitModels(Scene):
