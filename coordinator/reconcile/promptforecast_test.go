@@ -8,6 +8,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"math"
+	"reflect"
 	"regexp"
 	"slices"
 	"strconv"
@@ -157,6 +158,9 @@ func TestPromptOnTwoGPUsKeepsWeightsStoredForTheEncoder(t *testing.T) {
 	r.Samplings[0].Steps = 4
 	f := r.forecast()
 	checkSpeedup(t, f, f.Together, 1.6, 2)
+	if got := f.Together.Devices; len(got) != 2 {
+		t.Errorf("the devices %q compute together, want both GPUs", got)
+	}
 }
 
 func TestPromptSpeedups(t *testing.T) {
@@ -412,7 +416,7 @@ func TestPromptForecastIgnoresTheModelCache(t *testing.T) {
 	if r.settle(t); !r.plan(spec.Name).hasStages() {
 		t.Fatal("the other model is not loaded")
 	}
-	if after := r.forecast(); *after.Together != *before.Together {
+	if after := r.forecast(); !reflect.DeepEqual(after.Together, before.Together) {
 		t.Errorf("beside a cached model, together is %+v, want %+v", after.Together, before.Together)
 	}
 }

@@ -1710,6 +1710,7 @@ components:
         seconds: {type: number, description: "Of the whole prompt, with its models loaded."}
         load_seconds: {type: number, description: "To read the files from disk, on the slowest node."}
         copy_seconds: {type: number, description: "To copy the missing files, to the slowest node."}
+        devices: {type: array, items: {type: string}, description: "The devices that compute the steps, as NODE/DEVICE. Only the estimates of agents have them."}
         obstacle: {type: string, description: "A clause on why the prompt does not fit. If it is present, the times are 0."}
     Replicas:
       type: object

@@ -1827,6 +1827,8 @@ export type PlannerStage = "plan" | "splits" | "networks" | "upgrades";
 export type PromptEstimate = {
   /** To copy the missing files, to the slowest node. */
   copy_seconds: number;
+  /** The devices that compute the steps, as NODE/DEVICE. Only the estimates of agents have them. */
+  devices?: string[];
   /** To read the files from disk, on the slowest node. */
   load_seconds: number;
   /** A clause on why the prompt does not fit. If it is present, the times are 0. */

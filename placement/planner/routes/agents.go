@@ -61,12 +61,15 @@ func (q Question) forecastAgents(samplings []sampling, allowsDisk bool, restrict
 			for _, d := range part.Devices {
 				if part.Role == workflow.Diffusion {
 					samplingNodes = append(samplingNodes, d.Node)
+					e.Devices = append(e.Devices, devicename.Join(d.Node, d.ID))
 				} else {
 					partNodes = append(partNodes, d.Node)
 				}
 			}
 		}
 	}
+	slices.Sort(e.Devices)
+	e.Devices = slices.Compact(e.Devices)
 	if partNodes == nil {
 		partNodes = samplingNodes[:1]
 	}

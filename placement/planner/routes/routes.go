@@ -52,6 +52,8 @@ type Estimate struct {
 	CopySeconds float64 `json:"copy_seconds"` // to copy the missing files, to the slowest node
 	// Obstacle is a clause on why the prompt does not fit. If it is set, the times are 0.
 	Obstacle string `json:"obstacle,omitempty"`
+	// Devices compute the steps, as sorted NODE/DEVICE names. Only the estimates of agents have them.
+	Devices []string `json:"devices,omitempty"`
 
 	shortage *shortage
 }
