@@ -363,7 +363,7 @@ def sample_and_report(sample, run: Run, target, device: torch.device, form: str)
         target.cluster.last_image = run.outcome.finish(target.part, target.needed, int(run.headers.get("Distorch-Steps", 0)))
         if line := run.outcome.describe():
             log.info("distorch: %s", line)
-            late.show("\n".join([*run.notices, run.outcome.summarise()]))
+            run.outcome.show(run.notices)
         return result
     finally:
         if run.forwards:

@@ -19,7 +19,7 @@ from .endpoint import state as endpoint_state
 from .farm import routes as farm_routes
 from .forwards import replicas
 from .forwards import state as forwards_state
-from .host import borrowing, console, entries, heap, input_copies, interrupt, running_prompt, stale, versions
+from .host import borrowing, console, entries, heap, input_copies, interrupt, removal, running_prompt, stale, versions
 from .host import state as host_state
 from .lookahead import installation
 from .lookahead import state as lookahead_state
@@ -59,6 +59,7 @@ def _create_state(server: Any) -> None:
     """No constructor starts a thread, reads a file or uses another of these objects."""
     host_state.borrower = borrowing.Borrower()
     host_state.entries = entries.Entries()
+    host_state.removal = removal.Removal()
     host_state.version_notice = versions.Notice()
     host_state.wake_signal = interrupt.Signal()
 

@@ -18,9 +18,10 @@ import math
 import re
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+from .. import late
 from ..endpoint import coded_state
 from ..endpoint import state as endpoint_state
 from ..gain import timing, wording
@@ -85,7 +86,6 @@ class Outcome:
         self._clock, self._created = clock, clock()
         self._duration = ""  # with its ratio; set by finish
         self._total_seconds: float | None = None  # set by finish
-        self._is_early = False
         self.has_parallel_steps = False  # set before the first step
         self._lock = threading.Lock()
         self._shares: dict[str, float] = collections.defaultdict(float)  # summed over forwards, by PC or GPU
@@ -102,12 +102,11 @@ class Outcome:
         if (collected := _COLLECTED.get()) is not None:
             collected.append(self)
 
-    def note_job(self, text: str, seconds: float, is_early: bool) -> None:
-        """Names the GPU whose job computed the whole image. is_early is False if the job began at its prompt's turn."""
+    def note_job(self, text: str, seconds: float) -> None:
+        """Names the GPU whose job computed the whole image."""
         with self._lock:
             self._place = text
             self._job_seconds = seconds
-            self._is_early = is_early
 
     def list_pcs(self) -> list[str]:
         """Returns the GPUs that the answers have named. A PC's name stands for a GPU that has no other name."""
@@ -139,15 +138,22 @@ class Outcome:
             self._epochs.add(metadata.get("epoch", ""))
             self._pipelines.add(metadata.get("pipeline", "0"))
 
-    def summarise(self) -> str:
-        """Returns the sentence below the sampler. It is empty before finish, and if no answer named a node."""
-        gpus = self.list_pcs()
+    def show(self, notices: Sequence[str] = ()) -> None:
+        """Shows the finished run below its node, unless the record of its prompt gives that text."""
+        gpus = self._name_gpus()
         if not gpus or self._total_seconds is None:
-            return ""
-        # Beside another GPU of ComfyUI's PC, the PC's name would not tell which GPU is meant.
-        own = {node for node in endpoint_state.machine.nodes if any(gpu.startswith(f"{node}/") for gpu in gpus)}
-        names = [wording.THIS_GPU if gpu in own else gpu for gpu in gpus]
-        return wording.describe_origin(names, self._total_seconds) + (", before its turn" if self._is_early else "")
+            return
+        if not timing.keep_report(timing.Report(gpus, self._total_seconds, tuple(notices))):
+            late.show("\n".join([*notices, wording.describe_origin(gpus, self._total_seconds)]))
+
+    def _name_gpus(self) -> tuple[str, ...]:
+        """Returns the GPUs for the user, with ComfyUI's own one first. The answers name that one after its PC."""
+        gpus = self.list_pcs()
+        local = endpoint_state.machine.nodes
+        own = {node for node in local if len(local) == 1 or any(gpu.startswith(f"{node}/") for gpu in gpus)}
+        own = own.difference(endpoint_state.cluster.gpu_names) | {wording.THIS_GPU}
+        others = tuple(gpu for gpu in gpus if gpu not in own)
+        return others if len(others) == len(gpus) else (wording.THIS_GPU, *others)
 
     def describe(self) -> str:
         """Returns the line for the log, which is empty if no answer named a node."""

@@ -10,7 +10,7 @@ import contextvars
 import dataclasses
 import logging
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from ..prompts import graph
@@ -36,6 +36,14 @@ class ClusterRun(NamedTuple):
     kernel_note: str = ""  # names the workflow's kernels that the cluster has replaced
 
 
+class Report(NamedTuple):
+    """A finished sampling in which other GPUs have taken part."""
+
+    gpus: tuple[str, ...]  # named for the user
+    seconds: float
+    notices: tuple[str, ...]  # the lines above the sentence about it
+
+
 @dataclasses.dataclass
 class NodeTime:
     work: keys.Work
@@ -48,6 +56,7 @@ class NodeTime:
     shares: list[Mapping[str, float]] = dataclasses.field(default_factory=list)  # of each sampling on the cluster
     describe_run: Callable[[], ClusterRun] = ClusterRun  # See follow_run.
     place: str = ""  # See PromptTime.
+    reports: list[Report] | None = None  # None unless the prompt's record gives the line below this node
 
     @property
     def key(self) -> str:
@@ -90,12 +99,22 @@ def record_sampling(shares: Mapping[str, float]) -> float | None:
     return baselines.find(node.key) if len(node.steps.samplings) == len(node.shares) == 1 else None
 
 
+def keep_report(report: Report) -> bool:
+    """Keeps a report for the record of the running node's prompt. Returns False if that node has no record."""
+    running = _RUNNING.get()
+    if running is None or running[0].reports is None:
+        return False
+    running[0].reports.append(report)
+    return True
+
+
 class PromptTime:
     def __init__(self, works: dict[str, keys.Work], baselines: Baselines, clock: Callable[[], float]) -> None:
         self.works, self._baselines, self._clock = works, baselines, clock
         self.nodes: dict[str, NodeTime] = {}  # that have started; a cached node never does
         self.is_substituted = False  # Use my other GPUs has replaced its loaders
         self.place = ""  # a remark for its samplings, if its split model is on one other GPU
+        self.recorded_nodes: Container[str] = ()  # See NodeTime.reports.
         self.first_step_ahead: float | None = None  # the time, if another PC has sampled it ahead
 
     @property
@@ -123,6 +142,7 @@ class PromptTime:
         node = self.nodes[name] = NodeTime(
             work, sizes, any(map(MODEL_INPUTS.fullmatch, inputs)), is_delegated, self._clock(), place=self.place
         )
+        node.reports = [] if name in self.recorded_nodes else None
         token = _RUNNING.set((node, self._baselines))
         try:
             yield

@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 import folder_paths
 
 from . import migration, private_file
+from . import state as host_state
 
 log = logging.getLogger("distorch")
 
@@ -50,11 +51,13 @@ class JsonFile:
         return None
 
     def write(self, fields: Mapping[str, Any]) -> bool:
-        """Replaces the file atomically. Returns False if it keeps its old content."""
+        """Replaces the file atomically. Returns False if it keeps its old content, or if distorch is removed."""
         try:
-            private_file.write(self.path, json.dumps({"version": migration.VERSION, **fields}))
+            with host_state.removal.writing() as is_allowed:
+                if is_allowed:
+                    private_file.write(self.path, json.dumps({"version": migration.VERSION, **fields}))
         except OSError as error:
             text = "distorch: cannot write %s (%s), so %s last only until ComfyUI ends. Check its folder and the disk"
             log.warning(text, self.path, error, self.subject)
             return False
-        return True
+        return is_allowed

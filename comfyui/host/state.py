@@ -11,9 +11,11 @@ if TYPE_CHECKING:
     from .borrowing import Borrower
     from .entries import Entries
     from .interrupt import Signal
+    from .removal import Removal
     from .versions import Notice
 
 borrower: Borrower
 entries: Entries
+removal: Removal
 version_notice: Notice
 wake_signal: Signal

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Callable
 from typing import Any
 
 import folder_paths
@@ -43,6 +44,12 @@ def write_all(values: dict[str, Any]) -> bool:
         return False
     _replace({**stored, **values})
     return True
+
+
+def delete(is_deleted: Callable[[str], bool]) -> None:
+    """Deletes settings by their ids, unless the file is unreadable. Raises OSError."""
+    if (stored := read()) is not None and any(map(is_deleted, stored)):
+        _replace({name: value for name, value in stored.items() if not is_deleted(name)})
 
 
 def migrate() -> None:

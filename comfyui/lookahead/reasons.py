@@ -84,6 +84,9 @@ class Reason(enum.Enum):
 
     # These say why a prompt has its route.
     CHOSEN_IN_TAB = "you chose that in the tab"
+    LEAVES_GPUS_OUT = "{cause}, but more GPUs would not make this prompt faster"
+    IS_PREPARED = "it has prepared this image already"
+    JOINS_QUEUE = "other prompts are waiting, so each GPU computes whole prompts"
     SAME_ROUTE = "this image had that route before"
     HAS_RESULT = "ComfyUI has its result already"
     MEASURED_FASTER = "{place} {verb} about {speedup:.1f} times as fast"
@@ -147,11 +150,11 @@ class Reason(enum.Enum):
     # These say why a finished prompt has run where it has.
     SAMPLED_AHEAD = "it was sampled ahead"
     PREPARED = "it was prepared as the next image"
-    CHOSEN_GPU = "you chose this GPU"
+    CHOSEN_GPU = "you chose that GPU"
     PARTLY_USED = "{cause} in part, and then differed from its job"
     LEFT_JOB = "it continued on ComfyUI's own model after an error: {error}"
     RESTARTED = "it restarted on ComfyUI's own model after an error: {error}"
-    NO_SAMPLING = "no sampler ran, because ComfyUI had the result or the prompt ended early"
+    NO_SAMPLING = "no sampler ran, because ComfyUI had the result or did not need it"
     EXPLICIT_LOADER = "the workflow has one of distorch's loaders"
 
     # These say why a child or a job has failed. core/workers and core/retries choose them.

@@ -20,13 +20,12 @@ from collections.abc import Callable
 from typing import Any
 
 from .. import connection
-from ..host import user_settings
+from ..host import state as host_state
 from . import data_dirs, line_question, marker, program, screens, switch, updates
 from .marker import Marker
 from .pipe import Manager, Reply
 from .program import Crash, NotInstalled, SetupError
 from .screens import Screen
-from .switch import USE_OTHER_PCS
 
 log = logging.getLogger("distorch")
 
@@ -165,7 +164,7 @@ class Supervisor:
 
     def _start_manager(self, known: Marker) -> None:
         if known.program_dir and not os.path.isdir(known.program_dir) and not self._first_action:
-            self._forget(screens.NEW)  # a command or another ComfyUI has removed distorch
+            self._forget(screens.NEW, is_removed=True)  # a command or another ComfyUI has removed distorch
             return
         version = program.find().version
         path = program.install_copy()
@@ -222,15 +221,17 @@ class Supervisor:
         if self._marker != marker.read():
             marker.write(self._marker)
 
-    def _forget(self, screen: Screen, deletes_results: bool = False) -> None:
-        """Returns to the state before the first click."""
+    def _forget(self, screen: Screen, deletes_results: bool = False, is_removed: bool = False) -> None:
+        """Returns to the state before the first click. is_removed deletes only the settings, and keeps the results."""
         self._close_manager()
         try:
             connection.set_managed(None)
+            if deletes_results:
+                host_state.removal.begin(lambda: marker.read() is None and not connection.given())
             marker.delete(deletes_results)
             connection.end_confirmation()
-            if deletes_results and not connection.given() and (user_settings.read() or {}).get(USE_OTHER_PCS):
-                user_settings.write(USE_OTHER_PCS, False)
+            if (deletes_results or is_removed) and not connection.given():
+                switch.forget_settings()
         except OSError as e:
             screen = _add_storage_problem(screen, e)
         self._marker, self._screen, self._first_action = None, screen, ""

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Turns Use my other GPUs on after a pairing, and gives a new setup the route Automatic."""
+"""Turns Use my other GPUs on after a pairing, gives a new setup the route Automatic, and undoes both."""
 
 from __future__ import annotations
 
@@ -27,6 +27,14 @@ def turn_on(is_first_pairing: bool) -> bool:
     defaults = NEW_SETUP_VALUES if is_new_setup else {}
     missing = {name: value for name, value in defaults.items() if stored.get(name) is None}
     return user_settings.write_all({**missing, USE_OTHER_PCS: True})
+
+
+def forget_settings() -> None:
+    """Deletes the pack's settings, so that a new setup begins with the defaults. Raises OSError.
+
+    The connection line stays, because the user has entered it for another cluster.
+    """
+    user_settings.delete(lambda name: name.startswith("distorch.") and name != "distorch.connection")
 
 
 def describe() -> str:

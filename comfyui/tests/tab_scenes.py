@@ -36,6 +36,7 @@ from comfyui.lookahead import state as lookahead_state
 from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.gpus import SWITCHED_OFF, Household, find_node
 from comfyui.lookahead.core.options import Imports, Settings
+from comfyui.lookahead.core.records import File
 from comfyui.lookahead.core.retries import backoffs, failures
 from comfyui.lookahead.core.timing.pace import Pace
 from comfyui.lookahead.core.workers.job import Phase
@@ -487,6 +488,24 @@ def eight_gpus(scene):
     scene.settle()
     scene.start_queue(6)
     scene.last_queue = queues.Summary(16, 74.0, dict.fromkeys(scene.household.others, 2.0), 452.0, "")
+
+
+@state
+def past_prompts(scene):
+    scene.settle()
+    long_file = File(f"{MARKUP} a lighthouse in a storm & more_00012_.png", "a/b")
+    for index, (gpus, files, is_success) in enumerate(
+        (
+            (("attic",), (File("clip_00001_.mp4"),), True),
+            (("attic",), (), False),
+            (("this GPU", "workstation-in-the-basement/cuda:1"), (long_file,), True),
+            (("this GPU", "attic"), (File("ComfyUI_00013_.png"), File("ComfyUI_00014_.png")), True),
+        )
+    ):
+        fields = {"gpus": gpus, "files": files, "has_succeeded": is_success, "unix_time": 1.8e9 + 40 * index}
+        record = scene.state.records.recent[0]._replace(id=str(index), reason="it was sampled ahead", **fields)
+        warning = "this image may differ from the earlier one, which loft made" if index == 2 else ""
+        scene.state.records.add(record._replace(warning=warning), ())
 
 
 @state

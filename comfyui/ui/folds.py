@@ -5,10 +5,13 @@
 
 from __future__ import annotations
 
+import urllib.parse
 from collections.abc import Iterator
 
-from ..cluster import memory_size
+from ..cluster import memory_size, seconds
+from ..gain import wording
 from ..lookahead.core.options import LIST_FILE
+from ..sentences import capitalise
 from .gpu_rows import Content
 from .view import (
     RETRY_WORKFLOW,
@@ -17,6 +20,7 @@ from .view import (
     Button,
     Fold,
     Item,
+    PastPrompt,
     Tone,
     compare_times,
     keep_if_long,
@@ -29,6 +33,8 @@ from .view import (
 CHECKS_IN_ROWS = ("pause", "node", "port", "card")
 MAX_FIX_CHARACTERS = 260  # A longer fix is folded.
 MAX_UNKNOWN_ENTRIES = 10
+MAX_FILE_CHARACTERS = 255
+IMAGE_EXTENSIONS = (".avif", ".gif", ".jpeg", ".jpg", ".png", ".webp")  # Every browser draws these, and runs no code.
 UNKNOWN_ENTRY_FIX = "Write a node's class or a pack's folder name on each line, without quotes, commas or slashes."
 
 
@@ -37,13 +43,11 @@ def build_folds(content: Content) -> tuple[Fold, ...]:
     tone = Tone.WARNING if notices and notices[0].tone is not Tone.IDLE else Tone.IDLE
     folds = (
         Fold("notices", "Notices", tuple(notices), str(len(notices)), tone),
-        Fold(
-            "records", "Where prompts ran", tuple(map(_describe_record, content["lookahead"].get("records", [])[::-1]))
-        ),
+        Fold("records", "Where prompts ran", (), prompts=tuple(_list_past_prompts(content))),
         Fold("times", "Times", tuple(_list_times(content))),
         Fold("memory", "Models and memory", (*_list_models(content), *map(_describe_machine, content["machines"]))),
     )
-    return tuple(fold for fold in folds if fold.items)
+    return tuple(fold for fold in folds if fold.items or fold.prompts)
 
 
 def make_notice(text: str, tone: Tone, fix: str = "", *buttons: Button) -> Item:
@@ -80,9 +84,28 @@ def _list_notices(content: Content) -> Iterator[Item]:
         yield make_notice(text, Tone.IDLE)
 
 
-def _describe_record(record: Content) -> Item:
-    value = f"{record['work_seconds']:.1f} s" if record["has_succeeded"] else "not finished"
-    return Item(shorten_name(record["machine"]) or "This GPU", value, lines=make_details(record["reason"]))
+def _list_past_prompts(content: Content) -> Iterator[PastPrompt]:
+    """Yields the latest prompt first."""
+    names = tuple(gpu["name"] for gpu in content["lookahead"].get("gpus", []))
+
+    def write_sentence(clause: str) -> str:
+        text = clause if clause.startswith(names) else capitalise(clause)
+        return text and shorten(f"{text.removesuffix('.')}.", MAX_FIX_CHARACTERS)
+
+    for record in reversed(content["lookahead"].get("records", [])):
+        file = record["file"] or {"filename": "No file"}
+        is_image = file["filename"].lower().endswith(IMAGE_EXTENSIONS)
+        yield PastPrompt(
+            key=f"{record['unix_time']} {record['id']}",
+            unix_time=record["unix_time"],
+            title=shorten(file["filename"], MAX_FILE_CHARACTERS) if record["has_succeeded"] else "Not finished",
+            duration=seconds(record["work_seconds"]),
+            gpus=f"On {wording.name_gpus(list(map(shorten_name, record['gpus'])))}",
+            reason=write_sentence(record["reason"]),
+            warning=write_sentence(record["warning"]),
+            more_files=f"+{record['file_count'] - 1}" if record["file_count"] > 1 else "",
+            thumbnail=f"/view?{urllib.parse.urlencode(file, errors='replace')}" if is_image else "",
+        )
 
 
 def _list_times(content: Content) -> Iterator[Item]:

@@ -164,13 +164,11 @@ def _describe_image(image: outcome.Image) -> dict[str, Any]:
 
 def _describe_queue(queue: queues.Summary, machines: list[dict[str, Any]]) -> dict[str, Any]:
     """Returns the last finished queue with the fields of an image, and with each GPU's number of prompts."""
-    local = [machine["name"] for machine in machines if machine["local"]]
-    own_label = local[0] if len(local) == 1 else "This PC"
-    if any(name.startswith(f"{node}/") for name in queue.shares for node in local):
-        own_label = "ComfyUI's GPU"  # Another GPU of this PC has helped.
+    local = {machine["name"] for machine in machines if machine["local"]}
+    own = {queues.COMFYUI, *local.difference(endpoint_state.cluster.gpu_names)}  # An agent names it after its PC.
     counts: dict[str, float] = {}
     for name, count in queue.shares.items():
-        label = name or own_label
+        label = wording.THIS_GPU if name in own else name
         counts[label] = counts.get(label, 0.0) + count
     total = sum(counts.values())
     shares = ", ".join(
@@ -183,7 +181,7 @@ def _describe_queue(queue: queues.Summary, machines: list[dict[str, Any]]) -> di
         "prompts": queue.prompts,
         "seconds": queue.seconds,
         "shares": counts,
-        "own_label": own_label,
+        "own_label": wording.THIS_GPU,
     }
 
 

@@ -38,6 +38,7 @@ PREPARE_NEXT = "distorch.prepareNext"
 PREPARE_NEXT_HINT = "An idle GPU computes it while you look at the last one, so Run is almost instant."
 NO_GAIN = Gain("Measured gain", "", "Queue several prompts to see how much faster they finish.")
 MINUTES_FROM_SECONDS = 600
+MAX_HEADLINE_CHARACTERS = 60
 MAX_SHARES = 3  # The gain names so many GPUs. Its details name all.
 
 
@@ -118,7 +119,7 @@ def _describe_route(route: Content, has_space: bool) -> Route:
         title="Next prompt" if upcoming["is_preview"] else "Last prompt, new seed",
         is_preview=upcoming["is_preview"],
         place=upcoming["route"],
-        headline=shorten_name(upcoming["headline"]),
+        headline=shorten(upcoming["headline"], MAX_HEADLINE_CHARACTERS),
         reason=shorten(upcoming["reason"]),
         warning=shorten(upcoming["warning"]),
         comparison=tuple(f"{bar.label}: {bar.value}" for bar in bars) if has_space else (),
@@ -149,8 +150,7 @@ def _describe_gain(content: Content) -> Gain | None:
     ratio = wording.describe_ratio(*times) if times else ""
     duration = measured["headline"].removesuffix(f", {ratio}")
     counts = list(queue["shares"].items()) if queue else []
-    places = {name: "here" if name == measured["own_label"] else f"on {shorten_name(name)}" for name, _ in counts}
-    shares = ", ".join(f"{round(count, 1):g} {places[name]}" for name, count in counts[:MAX_SHARES])
+    shares = ", ".join(f"{round(count, 1):g} on {shorten_name(name)}" for name, count in counts[:MAX_SHARES])
     shares += ", …" if len(counts) > MAX_SHARES else ""
     if ratio:
         text = f"{duration}: {shares}." if shares else f"{duration}."

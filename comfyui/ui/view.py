@@ -143,12 +143,28 @@ class Gain:
 
 
 @dataclasses.dataclass(frozen=True)
+class PastPrompt:
+    """An entry of the list of past prompts."""
+
+    key: str
+    unix_time: float  # The page shows its end in the browser's time zone.
+    title: str  # It is the name of its first file, if it has one.
+    duration: str
+    gpus: str
+    reason: str
+    warning: str = ""
+    more_files: str = ""
+    thumbnail: str = ""  # This is the route of ComfyUI that serves its first file, if that is an image.
+
+
+@dataclasses.dataclass(frozen=True)
 class Fold:
     key: str
     title: str
     items: tuple[Item, ...]
     badge: str = ""
     tone: Tone = Tone.IDLE
+    prompts: tuple[PastPrompt, ...] = ()
 
 
 @dataclasses.dataclass(frozen=True)

@@ -86,13 +86,10 @@ function followSwitch(isOn) {
     adoptAutomaticRoute().catch((error) => console.warn("distorch: cannot store the route:", error));
 }
 
-/**
- * Returns the body with which Run would queue the open workflow.
- * @param {Record<string, unknown>} extra More of its extra_data.
- */
-export async function describePrompt(extra = {}) {
+/** Returns the body with which Run would queue the open workflow. */
+export async function describePrompt() {
   const { output, workflow } = await app.graphToPrompt();
-  return { prompt: output, client_id: api.clientId, extra_data: { extra_pnginfo: { workflow }, ...extra } };
+  return { prompt: output, client_id: api.clientId, extra_data: { extra_pnginfo: { workflow } } };
 }
 
 /**
@@ -114,17 +111,38 @@ function announceQueue(event) {
   post("/distorch/queueing", { count }).catch((error) => console.warn("distorch: cannot announce the queue:", error));
 }
 
+// ComfyUI's Run takes no extra data, but it passes a position in the queue on to its request. Run on marks its prompt
+// with a position that no client uses, and the request exchanges that mark for the GPU's name.
+/** @type {Map<number, { name: string, isQueued: boolean }>} */
+const markedRuns = new Map();
+let nextMark = 0;
+
+function translateMarks() {
+  const fetchApi = api.fetchApi.bind(api);
+  api.fetchApi = async (route, options) => {
+    const mayBeMarked = markedRuns.size > 0 && route === "/prompt" && typeof options?.body === "string";
+    const { number, ...body } = mayBeMarked ? JSON.parse(String(options?.body)) : { number: 0 };
+    const run = markedRuns.get(number);
+    if (!run) return await fetchApi(route, options);
+    markedRuns.delete(number);
+    body.extra_data = { ...body.extra_data, distorch_run_on: run.name };
+    const answer = await fetchApi(route, { ...options, body: JSON.stringify(body) });
+    run.isQueued = answer.ok;
+    return answer;
+  };
+}
+
 /**
- * Queues the open workflow for one other GPU, and returns a sentence about the result.
+ * Presses Run for one other GPU, so that seeds change as usual. Returns a sentence about the result.
  * @param {string} name
  */
 export async function runOn(name) {
-  try {
-    const answer = await post("/prompt", await describePrompt({ distorch_run_on: name }));
-    return answer.ok ? `The open workflow is queued for ${name}.` : "The workflow has errors. Press Run to see them.";
-  } catch {
-    return "The workflow was not queued: ComfyUI does not answer.";
-  }
+  if (nextMark === 0) translateMarks();
+  const mark = Number.MAX_SAFE_INTEGER - nextMark++;
+  const run = { name, isQueued: false };
+  markedRuns.set(mark, run);
+  await app.queuePrompt(mark, 1);
+  return run.isQueued ? `The open workflow is queued for ${name}.` : "ComfyUI has not queued the workflow yet.";
 }
 
 /**

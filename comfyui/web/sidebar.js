@@ -7,6 +7,7 @@ import { api } from "../../scripts/api.js";
 import { app } from "../../scripts/app.js";
 import { mountRows } from "./gpu_rows.js";
 import { expireReport, reportNextIfDue } from "./other_pcs.js";
+import { mountPastPrompts } from "./past_prompts.js";
 import { mountRoute } from "./route.js";
 import { mountSetup } from "./setup.js";
 import { mountPackQuestion } from "./setup_packs.js";
@@ -29,6 +30,7 @@ const POLL_MILLISECONDS = 2000;
 // The server's planning thread needs about this long to see a click.
 const FOLLOW_UP_MILLISECONDS = 400;
 const NO_BADGE = { text: "", tone: "idle", working_gpus: 0 };
+const ALERT_BADGE = { text: "!", tone: "warning", working_gpus: 0 };
 
 /** @param {Limit} limit A problem on a screen of the setup. */
 export function drawLimit({ severity, what, fix }) {
@@ -54,7 +56,7 @@ function describeFailure(title, fix) {
     check: null,
     links: [],
     folds: [],
-    icon: NO_BADGE,
+    icon: ALERT_BADGE,
   };
 }
 
@@ -117,7 +119,9 @@ function mountFold(key, press) {
   const title = element("span", "");
   const badge = element("span", "distorch-badge");
   const items = element("div", "");
-  const root = element("details", "distorch-fold", element("summary", "", title, badge), items);
+  const prompts = mountPastPrompts();
+  const content = element("div", "", items, prompts.root);
+  const root = element("details", "distorch-fold", element("summary", "", title, badge), content);
   const showItems = redrawOnChange(items, (/** @type {Item[]} */ all) => all.map((item) => drawItem(item, press)));
   root.dataset.fold = key;
   /** @param {import("./view.js").Fold} fold */
@@ -126,6 +130,7 @@ function mountFold(key, press) {
     badge.textContent = fold.badge;
     badge.dataset.tone = fold.tone;
     showItems(fold.items);
+    prompts.update(fold.prompts ?? []);
   }
   return { root, update };
 }

@@ -58,6 +58,8 @@ export function followIcon(readView) {
     hasQueue = Boolean(detail?.exec_info?.queue_remaining);
     if (hasQueue && hasOtherGPUs && !isBusy) schedule(true);
   });
+  api.addEventListener("reconnecting", poll); // ComfyUI has stopped answering.
+  api.addEventListener("reconnected", poll);
   document.addEventListener("visibilitychange", () => document.hidden || schedule(true));
   schedule(true);
   return show;

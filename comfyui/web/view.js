@@ -20,7 +20,10 @@ import { drawButton, drawFix, element, isolated, pair, redrawOnChange } from "./
  * @typedef {{ title: string, headline: string, comparison?: string[], times: Bar[], details: string[] }} Summary
  * @typedef {Menu & Summary & { is_preview: boolean, place: string, reason: string, warning: string }} Route
  * @typedef {Summary & { text: string, is_queue: boolean }} Gain
- * @typedef {{ key: string, title: string, items: Item[], badge: string, tone: Tone }} Fold
+ * @typedef {{ title: string, more_files: string, thumbnail: string }} Files
+ * @typedef {{ unix_time: number, duration: string, gpus: string, reason: string, warning: string }} Outcome
+ * @typedef {Files & Outcome & { key: string }} PastPrompt
+ * @typedef {{ key: string, title: string, items: Item[], prompts?: PastPrompt[], badge: string, tone: Tone }} Fold
  * @typedef {{ unanswered: string[], risk: string }} PackQuestion
  * @typedef {{ switch: Switch | null, alerts: Item[], rows: Row[], route: Route | null, gain: Gain | null }} Overview
  * @typedef {{ prepare_next: Switch | null, check: Item | null, links: Button[], folds: Fold[] }} Extras

@@ -16,6 +16,7 @@ from .placement.division import Partner
 from .placement.origins import StoredOrigins
 from .placement.routes import Engine, GroupDoubt, Route
 from .queued import Held, Queued
+from .records import File
 from .retries.failures import Failure
 from .retries.versions import GuestVersion
 from .timing.estimates import Estimates, Subject
@@ -420,6 +421,15 @@ class SamplingEnded(Event):
 
 
 @dataclass(frozen=True)
+class SamplerTimed(Event):
+    """A sampler's node has returned. It follows SamplingEnded, and also covers distorch's own loaders."""
+
+    node: str
+    seconds: float  # For an adopted result, this is its job's time.
+    gpus: tuple[str, ...] = ()  # The answers of other GPUs have named these. The names are for the user.
+
+
+@dataclass(frozen=True)
 class SharingBegan(Event):
     """A sampling with a partner is about to load its model, so the partner's child can do the same."""
 
@@ -502,3 +512,5 @@ class PromptEnded(Event):
     waited_seconds: float = 0.0
     fallback_reason: str = ""  # Why it has left its job, or has restarted without its split model.
     delegated_times: tuple[float, float] | None = None  # See PromptTime.compare_delegated.
+    files: tuple[File, ...] = ()  # Its saved files, or else its previews.
+    unix_time: float = 0.0

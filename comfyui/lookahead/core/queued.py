@@ -133,6 +133,8 @@ class Running:
     wanted: dict[str, Origin] = dataclasses.field(default_factory=dict)  # See pins.list_wanted.
     origins: dict[str, Origin] = dataclasses.field(default_factory=dict)  # By the samplers that have ended.
     members: dict[str, set[str]] = dataclasses.field(default_factory=dict)  # By sampler: the GPUs that have answered.
+    sampler_seconds: dict[str, float] = dataclasses.field(default_factory=dict)  # See events.SamplerTimed.
+    answering_gpus: dict[str, tuple[str, ...]] = dataclasses.field(default_factory=dict)  # The same.
     job: Job | None = None  # The job whose results it adopts, until one has missed.
     taken_job: Job | None = None  # The same, also after a miss.
     gpu: str = ""  # The only GPU that its split model may use.

@@ -1,19 +1,40 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Keeps a record of where each recent prompt ran, and why."""
+"""Keeps a record of where each recent prompt ran, and why. recording.py makes the records."""
 
 from __future__ import annotations
 
 import collections
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
 from ...prompts.graph import Prompt
+from .placement.routes import Engine
 
 MAX_RECORDS = 100
 COMFYUI = ""
 CLUSTER = "the cluster"  # the coordinator has chosen the GPUs
+
+
+class Sampling(NamedTuple):
+    """The result of one sampler. The line below that sampler and ComfyUI's history show it."""
+
+    route: str  # here, elsewhere or together
+    gpus: tuple[str, ...]  # that have computed its steps, named for the user
+    engine: Engine
+    seconds: float | None = None  # None if ComfyUI's cache had the result
+    is_early: bool = False  # a job has computed it before its prompt's turn
+    shares: str = ""  # see Origin.shares
+    comfyui_version: str = ""  # of a guest whose version differs from this PC's
+
+
+class File(NamedTuple):
+    """A file that a node has saved or shown. The fields are the parameters of ComfyUI's GET /view."""
+
+    filename: str
+    subfolder: str = ""
+    type: str = "output"
 
 
 class Record(NamedTuple):
@@ -25,12 +46,18 @@ class Record(NamedTuple):
     work_seconds: float  # the same, or the longer time of a job that began before that turn
     time: float  # of its end, by the caller's clock
     prompt: Prompt  # which the reason may quote
+    gpus: tuple[str, ...]  # of all its samplers, also of one that has not finished, named for the user
+    samplings: Mapping[str, Sampling]  # by the samplers that have a result
+    warning: str  # a clause on why its image may differ
+    files: tuple[File, ...]
+    unix_time: float  # of its end
 
     def describe(self) -> dict[str, Any]:
-        """Returns the fields that the tab and the report have in common."""
+        """Returns the fields that the tab and the report have in common. A file's name is private."""
         return {
             "id": self.id,
             "machine": self.gpu,
+            "gpus": list(self.gpus),
             "reason": self.reason,
             "has_succeeded": self.has_succeeded,
             "seconds": round(self.seconds, 2),
@@ -49,6 +76,9 @@ class Records:
 
     def find_reason(self, prompt_id: str) -> str:
         return self._reasons.get(prompt_id, "")
+
+    def find(self, prompt_id: str) -> Record | None:
+        return next((record for record in reversed(self.recent) if record.id == prompt_id), None)
 
     def has_waited(self, prompt_id: str) -> bool:
         return prompt_id in self._waiting

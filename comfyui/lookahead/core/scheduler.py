@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from . import cluster_events, events, queue_events, turn_events
+from . import cluster_events, events, queue_events, recording, turn_events
 from .actions import Action
 from .placement import chosen, partners, placements, route_events
 from .queued import Running
@@ -73,6 +73,7 @@ TURN_HANDLERS: dict[type[events.Event], Callable[[State, Running, Any], None]] =
     events.RowsMissing: partners.decide_wait,
     events.SharingEnded: partners.end,
     events.SamplingEnded: route_learning.note_sampling,
+    events.SamplerTimed: recording.note_time,
     events.MemoryExhausted: route_events.choose_after_exhaustion,
     events.PromptRestarted: turn_events.restart,
     events.ForwardsCounted: route_learning.record_forwards,

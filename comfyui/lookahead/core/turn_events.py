@@ -7,12 +7,11 @@ from __future__ import annotations
 
 from ...prompts import graph
 from ..reasons import Reason
-from . import events
+from . import events, recording
 from .actions import Choice, ComputeInputs
 from .placement import explanations, inputs, partners, route_events, situations, waiting
 from .placement.routes import Cause, Engine, name_place
 from .queued import EVERY_GPU, INSTANT_SECONDS, Queued, Running
-from .records import Record
 from .retries import backoffs, stalls
 from .retries.backoffs import Attempt, Scope
 from .state import State
@@ -82,6 +81,8 @@ def restart(state: State, running: Running, event: events.PromptRestarted) -> No
         restart_obstacle=route_events.explain_untried(state, event.item.plan) if is_on_worker else "",
         wanted=running.wanted,
         origins=running.origins,
+        sampler_seconds=running.sampler_seconds,
+        answering_gpus=running.answering_gpus,
         members={node: gpus for node, gpus in running.members.items() if node in running.origins},
     )
     _set_latest(state, event.item)
@@ -274,19 +275,9 @@ def end(state: State, running: Running, event: events.PromptEnded) -> None:
     if event.fallback_reason and not event.has_wrong_job:  # The note about a wrong job names the cause.
         reason = Reason.CONTINUED_IN_COMFYUI if running.taken_job else Reason.RESTARTED_IN_COMFYUI
         state.notes.report(reason(error=event.fallback_reason))
-    state.records.add(_make_record(state, running, event), event.waiting_ids)
+    state.records.add(recording.make_record(state, running, event), event.waiting_ids)
     _judge_switch(state, running, event)
     state.outbox.tick_soon()
-
-
-def _make_record(state: State, running: Running, event: events.PromptEnded) -> Record:
-    place_name, reason = explanations.explain_result(running, event)
-    seconds = state.now - running.began
-    job = running.taken_job
-    job_seconds = job.pace.last_report - job.pace.start if job is not None and job.gpu == place_name else 0.0
-    item = running.item
-    work_seconds = max(seconds, job_seconds)
-    return Record(item.id, place_name, reason, event.is_success, seconds, work_seconds, state.now, item.prompt)
 
 
 def _learn_times(state: State, running: Running, event: events.PromptEnded) -> None:

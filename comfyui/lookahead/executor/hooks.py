@@ -33,8 +33,7 @@ from ..driver.guard import logging_errors
 from ..driver.planning import files, offers
 from ..driver.planning.plans import Entry
 from ..outputs.tracer import IS_ANNOUNCED, Tracer
-from ..view import route_view
-from . import adapter, cache_keys, missing_files, omitted_files, output_adoption, user_prompt
+from . import adapter, cache_keys, missing_files, omitted_files, output_adoption, prompt_record, user_prompt
 from .adapter import Execution
 from .cache_sources import CacheSources, Helper, OfferedFile, OtherRoute, Source, list_computations
 from .followed_prompt import FollowedPrompt
@@ -140,6 +139,8 @@ class Hooks:
             cache = followed.call.executor.caches.outputs
             with self._observer.observing(turn.running, cache, unique_id, input_data_all):
                 result = await turn.run_node(unique_id, call, obj, input_data_all)
+            with logging_errors():
+                prompt_record.show_sampling(self.dispatcher, turn.running, unique_id)
             if not is_announced:
                 await user_prompt.announce(call, obj, input_data_all, result[0])
             self._observer.note_outputs(input_data_all, result[0])
@@ -261,7 +262,9 @@ class Hooks:
         item = dispatcher.find_item(entry, is_shared=route.place == TOGETHER)
         dispatcher.post(events.PromptBegan(item, len(dispatcher.queue.queue), route))
         dispatcher.start()
-        return RunningPrompt(item, times, route=route)
+        running = RunningPrompt(item, times, route=route)
+        prompt_record.begin(running)
+        return running
 
     def _restart(self, call: Execution, running: RunningPrompt) -> None:
         """Moves a prompt to the route of its second run. The core learns of a return to ComfyUI only at its end."""
@@ -291,16 +294,16 @@ class Hooks:
             self._evict(executor, list_computations(item.plan).values())
         return chosen.route
 
-    def _end(self, running: RunningPrompt, is_success: bool) -> None:
+    def _end(self, running: RunningPrompt, call: Execution) -> None:
         queue = self.dispatcher.queue
         with queue.mutex:
             waiting_ids = {entry[1] for entry in queue.queue}
-        self.dispatcher.post(running.describe_end(is_success, waiting_ids))
+        prompt_record.end(self.dispatcher, running, call, waiting_ids)
         if running.item.run_on == queued.EVERY_GPU:  # Check with my workflow repeats the prompt on every GPU.
             self.queues.discard()
             self._handover.give_to_agent()
         else:
-            self.queues.end(running.times, is_success, waiting_ids | self._adapter.list_ids() - {running.item.id})
+            self.queues.end(running.times, call.is_success, waiting_ids | self._adapter.list_ids() - {running.item.id})
 
     def _switch(self, followed: FollowedPrompt, is_active: bool) -> None:
         """Points the state of the whole process at a prompt, or at none."""
@@ -360,8 +363,6 @@ class Hooks:
             with logging_errors():
                 if followed.turn is not None:
                     followed.turn.end()
-                    if not call.is_restarting and (places := self.dispatcher.query(route_view.describe_history)):
-                        call.history["distorch"] = places
             self._switch(followed, False)
             self._in_flight.discard(followed)
             if running is not None:
@@ -376,7 +377,7 @@ class Hooks:
             self._stopped = running
             first_run.end(cache, call.history.get("outputs", {}), call.pending)
         else:
-            self._end(running, call.is_success)
+            self._end(running, call)
         rekeyed = first_run.list_rekeyed(cache)
         followed.sources.add(rekeyed, [OtherRoute()])
         self._record_sources(followed, running)

@@ -284,4 +284,4 @@ class SharedSampling:
     def _show_outcome(self) -> None:
         endpoint_state.cluster.last_image = self._outcome.finish("", {}, self._step_count)
         log.info("distorch: %s", self._outcome.describe())
-        late.show(self._outcome.summarise())
+        self._outcome.show()

@@ -17,11 +17,9 @@ import comfy.model_management
 import execution
 from comfy_execution import progress
 
-from ... import late
 from ...endpoint import state as endpoint_state
 from ...errors import ClusterError
 from ...forwards import call_cache
-from ...gain import wording
 from ...prompts import graph
 from ...prompts.plan import INPUT_NODE, Mode, Plan
 from ..calls.keys import Keys
@@ -318,17 +316,7 @@ class Turn(progress.ProgressHandler):
                 if self._plan.is_video and (note := self._running.times.describe_run(node).kernel_note):
                     self._dispatcher.post(events.Noted(note))
                 self._stamp_workflow()
-                self._show_local_sampling(node)
         return result
-
-    def _show_local_sampling(self, sampler: str) -> None:
-        """Shows the sentence below a sampler that ComfyUI has computed. Other GPUs' samplings have shown their own."""
-        timed = self._running.times.nodes.get(sampler)
-        if timed is None or timed.shares or self._find_origin(sampler)[0] != HERE:
-            return
-        reason = self._running.fallback_reason if self._has_returned else self._adoption and self._adoption.reason
-        warnings = [f"computed with ComfyUI's own model: {reason}"] if reason else []
-        late.show("\n".join([*warnings, wording.describe_origin([wording.THIS_GPU], timed.seconds)]))
 
     def _describe_sampling(self, sampler: str) -> events.SamplingEnded:
         place, engine = self._find_origin(sampler)

@@ -137,7 +137,8 @@ def _describe_running(state: State, running: Running, label: str) -> dict[str, A
     if place == TOGETHER:
         members = sorted(running.list_members())
         if not members:
-            return dict.fromkeys((HERE, *state.household.others), Activity(Kind.INVITED, label))
+            invited = running.route.members or (HERE, *state.household.others)
+            return {HERE: Activity(Kind.WAITING, label), **dict.fromkeys(invited, Activity(Kind.INVITED, label))}
         shared = activity._replace(kind=Kind.TOGETHER if len(members) > 1 else Kind.CURRENT)
         return {HERE: Activity(Kind.WAITING, label), **dict.fromkeys(members, shared)}
     if place != HERE:

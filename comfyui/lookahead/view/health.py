@@ -43,6 +43,7 @@ FIXES = {
     "memory": "Close other programs that use that GPU, or choose a smaller model or size.",
 }
 DEFAULT_FIX = f"Update the GPU driver and PyTorch on that PC, and restart ComfyUI there. {REPORT}"
+CHILD_STARTS = "Waiting for distorch's child process. It starts about as fast as ComfyUI."
 STOPPED = "It has failed repeatedly, so distorch tries again only after an hour or more."
 
 
@@ -138,6 +139,8 @@ def _describe_gpu(state: State, gpu: GPU) -> dict[str, Any]:
         has_failed = bool(state.explain_direct_backoff(None, gpu.name))
         return {"name": gpu.name, "state": FAILED if has_failed else NO_WORKER, "text": text}
     if state.proofs.is_proven(idle_jobs.identify(state, gpu)):
+        if (child := state.pool.find_own(gpu.name)) is not None and not child.is_ready:
+            return {"name": gpu.name, "state": WAITING, "text": CHILD_STARTS, "is_starting": True}
         return {"name": gpu.name, "state": READY, "text": f"{gpu.name} has passed a test."}
     for scope in (backoffs.CHILD, backoffs.identify_work(proofs.PLAN, gpu.name)):
         if failure := state.backoffs.find_cause(scope):
@@ -154,7 +157,7 @@ def _explain_wait(state: State, gpu: GPU) -> str:
     if state.shortage and not state.pool.has_ready_process:
         return f"Waiting for memory: {state.shortage}."
     if len(state.pool) > 0 and not state.pool.ready_count:
-        return "Waiting for distorch's child process. It starts about as fast as ComfyUI."
+        return CHILD_STARTS
     if gpu.name not in state.list_idle_others():
         return f"Waiting for {gpu.name} to finish its first job."
     if not state.is_comfyui_idle:

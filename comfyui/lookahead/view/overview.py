@@ -12,6 +12,7 @@ from ..core.gpus import GPU, SWITCHED_OFF
 from ..core.placement import outlook
 from ..core.placement.explanations import find_idle_reason
 from ..core.queued import Queued
+from ..core.records import Record
 from ..core.retries import backoffs, stalls
 from ..core.state import State
 from ..reasons import Clause, Reason
@@ -47,12 +48,22 @@ def describe(state: State, texts: Texts) -> dict[str, Any]:
         "route": route_view.describe(state),
         "readiness": health.describe_readiness(state),
         "failures": health.describe_failures(state),
-        "records": [record.describe() for record in list(state.records.recent)[-MAX_RECORDS:]],
+        "records": list(map(_describe_record, list(state.records.recent)[-MAX_RECORDS:])),
         "gpus": [_describe_gpu(state, gpu) for gpu in state.household.gpus],
         "other_pcs": list(state.household.others),
         "warm_pcs": state.switch.list_complete(state.latest.plan) if state.latest else [],
         "returned": state.switch.list_returns() + route_view.list_notices(state),
         "packs": packs.describe(state.plan_rules.imports, state.settings.declined_packs),
+    }
+
+
+def _describe_record(record: Record) -> dict[str, Any]:
+    return {
+        **record.describe(),
+        "unix_time": record.unix_time,
+        "warning": record.warning,
+        "file": record.files[0]._asdict() if record.files else None,
+        "file_count": len(record.files),
     }
 
 

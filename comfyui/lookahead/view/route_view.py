@@ -1,18 +1,18 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Describes routes for the tab, for ComfyUI's history and for saved images."""
+"""Describes routes for the tab, for the line below a sampler, for ComfyUI's history and for saved images."""
 
 from __future__ import annotations
 
 from typing import Any
 
+from ...gain import wording
 from ...prompts.plan import Mode, Plan
-from ..core import options
-from ..core.placement import origins, pins, routes, situations
-from ..core.placement.origins import Origin
-from ..core.placement.routes import Engine, Route
-from ..core.queued import Queued, Running
+from ..core import options, recording
+from ..core.placement import pins, routes, situations
+from ..core.placement.routes import Cause, Route, Timing
+from ..core.queued import Queued
 from ..core.state import State
 from ..core.timing import route_times
 from ..core.timing.estimates import TOGETHER
@@ -60,32 +60,52 @@ def _describe_next(state: State, item: Queued) -> dict[str, Any] | None:
     plan = item.plan
     if item.run_on or plan.mode is Mode.EXPLICIT and plan.loaders:  # Such a prompt says itself where it runs.
         return None
-    if not plan.moves:
-        route = Route(HERE, plan.obstacle or Reason.NO_LOADER())
-    else:
-        route = routes.choose_route(situations.describe(state, item))
-    job = state.jobs.get(plan.key)
-    if job is not None and state.is_guess(job) and job.has_sampled:
-        route = Route(job.gpu, "it has prepared this image already")
+    route, _ = situations.find_route(state, item)
+    places = route.list_places()
+    name = wording.name_gpus(list(map(routes.name_place, places)))
     waits = route.is_required and route.gpu and route.gpu not in state.household.others
-    place = origins.make_shared_origin(route.partner).name if route.partner else routes.name_place(route.place)
-    times = {place: routes.Timing(route.shared_seconds)} if route.partner else {}
-    shown = (item for item in route.times.items() if item[0] == HERE or route.partner is None)
-    times |= {routes.name_place(each): timing for each, timing in shown}
+    is_scheduled = places == (HERE,) and not route.reason and _has_taker(state, item)
     return {
         "is_preview": item is state.preview,
-        "route": name_route(route),
-        "gpu": route.gpu,
-        "shares_steps": route.partner is not None,
-        "headline": f"{'Waits for' if waits else 'Runs on'} {place}",
-        "reason": health.write_sentence(route.reason, state, plan.remote_files),
+        "route": "elsewhere" if route.prepared_gpu else name_route(route),
+        "gpu": route.prepared_gpu or route.gpu,
+        "gpus": list(map(routes.name_place, places)),
+        "shares_steps": route.partner is not None and not route.prepared_gpu,
+        "headline": f"{'Waits for' if waits else 'Runs on'} {'the next free GPU' if is_scheduled else name}",
+        "reason": health.write_sentence(_explain(state, item, route), state, plan.remote_files),
         "times": [
-            {"label": f"On {name}", "seconds": timing.seconds, "is_measured": timing.is_measured}
-            for name, timing in times.items()
+            {"label": f"On {label}", "seconds": timing.seconds, "is_measured": timing.is_measured}
+            for label, timing in _label_times(route, name).items()
         ],
         "files": [{"name": name, "pcs": list(pcs)} for name, pcs in plan.remote_files.items()],
         "warning": health.write_sentence(route.warning, state) if route.warning else "",
     }
+
+
+def _has_taker(state: State, item: Queued) -> bool:
+    """Returns whether another GPU could take a prompt while it waits in the queue."""
+    return state.is_eligible(item) and any(state.may_serve(item, gpu) for gpu in state.household.others)
+
+
+def _explain(state: State, item: Queued, route: Route) -> str:
+    """Returns a clause."""
+    if route.prepared_gpu:
+        return Reason.IS_PREPARED()
+    if route.cause is Cause.CHOICE and 0 < len(route.members) <= len(state.household.others):
+        return Reason.LEAVES_GPUS_OUT(cause=route.reason)
+    return route.reason or (Reason.JOINS_QUEUE() if _has_taker(state, item) else Reason.NO_TAKER())
+
+
+def _label_times(route: Route, name: str) -> dict[str, Timing]:
+    """Returns the time of the route and of its alternative. name stands for the route's GPUs."""
+    if route.prepared_gpu:
+        return {}
+    if route.partner is not None:
+        shared = {name: Timing(route.shared_seconds)} if route.shared_seconds else {}
+        return shared | {routes.name_place(place): timing for place, timing in route.times.items() if place == HERE}
+    if route.members == (HERE,):  # The alternative is the same GPU with ComfyUI's own model.
+        name = f"{name} as a split model"
+    return {name if place == route.place else routes.name_place(place): each for place, each in route.times.items()}
 
 
 def list_notices(state: State) -> list[str]:
@@ -107,43 +127,31 @@ def name_route(route: Route) -> str:
     return {HERE: "here", TOGETHER: "together"}.get(TOGETHER if route.partner else route.place, "elsewhere")
 
 
-def list_origins(state: State, running: Running) -> dict[str, Origin]:
-    """Returns the origin of each sampler of the running prompt that has ended, or whose result was cached."""
-    item = running.item
-    cached = {} if item.run_on else state.origins.cached
-    found = {node: running.origins.get(node) or cached.get(item.name_sampling(node)) for node in item.plan.loaders}
-    return {node: origin for node, origin in found.items() if origin is not None}
-
-
 def list_stamps(state: State) -> dict[str, str]:
     """Returns the ids for the running prompt's saved images. With the switch off, they keep ComfyUI's own metadata."""
     running = state.running
     if running is None or not state.settings.uses_other_gpus:
         return {}
-    found = list_origins(state, running).items()
+    found = recording.list_origins(state, running).items()
     return state.origins.list_stamps((running.item.name_sampling(node), origin) for node, origin in found)
 
 
-def describe_history(state: State) -> dict[str, Any]:
-    """Returns the field distorch of the running prompt's entry in ComfyUI's history. It is empty without a sampling."""
-    running = state.running
-    found = list_origins(state, running) if running else {}
-    if running is None or not found:
+def describe_sampling(state: State, node: str) -> str:
+    """Returns the sentence below a sampler that has just ended, or "" if it has not sampled."""
+    sampling = recording.list_samplings(state, state.running).get(node) if state.running else None
+    if sampling is None or sampling.seconds is None:
+        return ""
+    return wording.describe_origin(sampling.gpus, sampling.seconds) + (", before its turn" if sampling.is_early else "")
+
+
+def describe_history(state: State, prompt_id: str) -> dict[str, Any]:
+    """Returns the field distorch of an ended prompt's entry in ComfyUI's history. It is empty without a sampling."""
+    record = state.records.find(prompt_id)
+    if record is None or not record.samplings:
         return {}
     samplers = {}
-    for node, made in found.items():
-        cached = state.origins.cached_members.get(running.item.name_sampling(node), set())
-        members = running.members.get(node, set()) if node in running.origins else cached
-        origin = origins.remove_partner(made)
-        is_shared = origin.key.startswith(TOGETHER) or origin != made and len(members) > 1
-        samplers[node] = {
-            "route": "together" if is_shared else "here" if origin.key == HERE else "elsewhere",
-            "gpus": list(map(routes.name_place, sorted(members))) if is_shared else [origin.name],
-            "engine": Engine.COMFYUI.value if origin.key == HERE else origin.engine.value,
-        }
-        if made.shares:
-            samplers[node]["shares"] = made.shares
-        version = state.versions.of_guests.get(origin.name)
-        if version is not None and origin.engine is Engine.COMFYUI and not is_shared:
-            samplers[node]["comfyui_version"] = version.number
-    return {"samplers": samplers, "warning": running.route.warning}
+    for node, sampling in record.samplings.items():
+        optional = {"shares": sampling.shares, "comfyui_version": sampling.comfyui_version}
+        samplers[node] = {"route": sampling.route, "gpus": list(sampling.gpus), "engine": sampling.engine.value}
+        samplers[node] |= {name: value for name, value in optional.items() if value}
+    return {"samplers": samplers, "warning": record.warning}

@@ -657,7 +657,7 @@ class Shares(Case):
         self.assertTrue(run.describe().startswith("den/cuda:1 100 %"), run.describe())
         summary = queues.Summary(2, 1.0, {queues.COMFYUI: 1.0, **record.call_args.args[0]}, None, "")
         shares = sidebar._describe_queue(summary, [{"name": "den", "local": True}])["shares"]
-        self.assertEqual(shares, {"ComfyUI's GPU": 1.0, "den/cuda:1": 1.0})
+        self.assertEqual(shares, {"this GPU": 1.0, "den/cuda:1": 1.0})
 
     def test_the_workflow_check_sees_which_gpus_have_computed(self):
         for devices, names, has_help in (

@@ -24,6 +24,9 @@ from comfyui import connection, page
 from comfyui.client import Client
 from comfyui.errors import ClusterError
 from comfyui.host import bundle, installed, private_file, user_settings
+from comfyui.host import state as host_state
+from comfyui.host.json_file import JsonFile
+from comfyui.host.removal import Removal
 from comfyui.setup import data_dirs, guard, marker, pipe, program, routes, screens, supervisor
 from comfyui.setup.supervisor import USE_OTHER_PCS, Click, Supervisor
 from comfyui.ui import sidebar
@@ -67,6 +70,7 @@ class Archive(case.Connected):
             "DISTORCH_CONNECTION": "",
             "DISTORCH_WAIT_MINUTES": "1",
         }
+        self.enterContext(mock.patch.object(host_state, "removal", Removal()))
         self.data_dir = self.enterContext(tempfile.TemporaryDirectory())
         self.enterContext(mock.patch.dict(os.environ, variables, DISTORCH_DATA_DIR=self.data_dir))
         self.enterContext(mock.patch.object(bundle, "FOLDER", self.program.parent))
@@ -158,10 +162,26 @@ class Supervision(Archive):
         self.poll(reply("waiting", "share-gpu", role="second"))
         self.assertEqual(self.read_requests(), [GREETING])
 
-    def test_removal_turns_the_switch_off(self):
+    def test_removal_deletes_the_packs_settings(self):
         self.begin(self.ready(pairings=1))
+        user_settings.write_all({"other": 1, ROUTE: "attic", "distorch.gpus": {"attic": False}})
         self.poll(reply("removed"))
-        self.assertIs(user_settings.read()[USE_OTHER_PCS], False)
+        self.assertEqual(user_settings.read(), {"other": 1})
+
+    def test_removal_by_a_command_deletes_the_packs_settings(self):
+        self.begin(self.ready(pairings=1))
+        self.restart_comfyui()
+        shutil.rmtree(self.root / "copy")
+        self.supervisor.step()
+        self.assertEqual(user_settings.read(), {})
+
+    def test_a_prompt_that_outlasts_a_removal_writes_no_file(self):
+        file = JsonFile("distorch-gpu-times.json", "the GPUs' times")
+        self.begin(self.ready())
+        self.poll(reply("removed"))
+        self.assertEqual((file.write({}), os.listdir(self.user)), (False, []))
+        connection.save("mine")
+        self.assertTrue(file.write({}), "distorch is in use again")
 
     def test_failure_is_logged_once(self):
         failed = {"screen": {"state": "failed", "actions": [], "problems": [{"what": "The port is taken."}]}}

@@ -137,7 +137,7 @@ class Wording(unittest.TestCase):
 
     def test_shares_tell_the_gpus_of_this_pc_apart(self):
         machines = [{"name": "den", "local": True}]
-        for other, own in (("den/cuda:1", "ComfyUI's GPU"), ("attic/cuda:1", "den")):
+        for other in ("den/cuda:1", "attic/cuda:1"):
             fields = {"prompts": 3, "seconds": 9.0, "alone_seconds": None, "obstacle": "", "shares": {"": 2, other: 1}}
             queue = mock.Mock(queues.Summary, **fields)
-            self.assertEqual(sidebar._describe_queue(queue, machines)["shares"], {own: 2, other: 1})
+            self.assertEqual(sidebar._describe_queue(queue, machines)["shares"], {"this GPU": 2, other: 1})

@@ -359,7 +359,7 @@ class DirectQueue(SharedRig):
         chosen = self.comfyui.run(prompt, distorch_run_on=SECOND_GPU)
         self.assert_from_second_gpu(chosen)
         self.assertTrue(chosen.values.equal(own.values))
-        self.assertEqual(self.rig.read_status()["records"][-1]["reason"], "you chose this GPU")
+        self.assertEqual(self.rig.read_status()["records"][-1]["reason"], "you chose that GPU")
 
     def test_cancel_ends_the_wait_for_a_chosen_gpu(self):
         self.comfyui.run(make_ancestral_prompt(), distorch_run_on=SECOND_GPU)  # A load would continue as a warm-up.

@@ -99,7 +99,7 @@ class FaultyGuest(FaultyGPU, unittest.TestCase):
         self.rig.write_settings({})
         self.addCleanup(self.rig.write_settings, SWITCH_ON)
         loader = node("DistorchLoadDiffusionModel", model=MODEL, dtype="f32", virtual_vram_gb=0.0, allocation="")
-        self.assertIn(f"Made on {THIS_PC} in", self.comfyui.run(make_prompt(model=loader)).text)
+        self.assertIn("Made on this GPU in", self.comfyui.run(make_prompt(model=loader)).text)
         loader["inputs"]["run_on"] = self.rig.helper
         error = self.comfyui.run(make_prompt(model=loader)).messages["execution_error"]["exception_message"]
         self.assertRegex(error, f"left out {self.rig.helper} after a failed check.*Use it anyway")

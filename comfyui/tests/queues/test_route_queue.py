@@ -33,9 +33,9 @@ class Routes(Scene):
             )
             (names,) = re.findall(r"(?m)^Made on (.+) in [\d.]+ m?s$", result.text)
             if route == "together":  # The coordinator may leave a GPU out.
-                gpus = [gpu for gpu, pc in zip(gpus, (THIS_PC, OTHER_PC)) if pc in names]
-            else:
-                self.assertEqual([names], gpus)
+                gpus = [gpu for gpu in gpus if gpu in names]
+            self.assertEqual(names.split(" and "), gpus)
+            self.assertEqual(self.rig.read_status()["records"][-1]["gpus"], gpus)
             self.assertEqual(self.list_gpus(result), gpus)
             self.assert_like_alone([prompt], [result])
 

@@ -130,7 +130,7 @@ class QueueAhead(SecondGPU):
         runs, ahead = self.serve()
         self.release()
         served, queue = sum(map(self.is_served, runs)), self.last_queue()
-        self.assertEqual(queue["shares"], {"ComfyUI's GPU": len(runs) - served, SECOND_GPU: served})
+        self.assertEqual(queue["shares"], {"this GPU": len(runs) - served, SECOND_GPU: served})
         self.assertRegex(queue["headline"], rf"^{len(runs)} prompts took .* ComfyUI alone$")
         paced = STEPS * MILLISECONDS / 1000
         self.assertTrue((len(runs) - served) * paced <= queue["seconds"] <= time.monotonic() - start, queue)

@@ -19,6 +19,8 @@ const USUAL_WIDTH = 300;
 const MAX_ROWS = 4; // These are ComfyUI's own GPU and three others.
 // These states add a question or several hundred characters to the first pixels.
 const TALL_STATES = ["pack-question", "long-texts"];
+const OPEN_STATES = ["notices", "long-texts", "job-failed", "past-prompts"]; // These also get a screenshot unfolded.
+const IMAGE = readFileSync(new URL("../../icon.png", import.meta.url));
 const OPENER = ".distorch-tab-button, [data-testid=distorch-tab-button]";
 const FIRST_PARTS = ".distorch-overview, .distorch-route, .distorch-gain";
 
@@ -49,7 +51,7 @@ function listLayoutFaults(tab) {
   const wide = [...tab.querySelectorAll(":not(option)")].filter(isTooWide);
   if (tab.scrollWidth > tab.clientWidth) wide.push(tab);
   const faults = wide.map((each) => `is too wide: ${each.className} ${each.textContent.slice(0, 80)}`);
-  return tab.querySelector("img, script") ? [...faults, "draws a text as markup"] : faults;
+  return tab.querySelector("img:not(.distorch-thumbnail > img), script") ? [...faults, "draws a text as markup"] : faults;
 }
 
 /** Runs in the page. It opens or closes everything that is folded. */
@@ -88,6 +90,7 @@ class Tab {
       this.requests[name]++;
       return route.fulfill({ json: name === "setup" ? this.state.setup : { view: this.state.view } });
     });
+    await page.route(/\/api\/view\?/, (route) => route.fulfill({ contentType: "image/png", body: IMAGE }));
     await page.request.post(`${url}/api/settings`, { data: { "Comfy.TutorialCompleted": true } });
     await page.goto(url);
     await page.locator(OPENER).click();
@@ -175,6 +178,31 @@ async function checkIcon(tab) {
       await opener.screenshot({ path: join(out, `icon-${name}-${theme}.png`) });
     }
   }
+  await page.route(/distorch\/sidebar$/, (route) => route.abort());
+  await page.evaluate(() => window.app.api.dispatchCustomEvent("reconnecting"));
+  await page.waitForFunction(() => document.documentElement.style.getPropertyValue("--distorch-badge") === '"!"');
+}
+
+/** Presses Run on twice, and then Run. The prompts are answered here. */
+async function checkRunOn(tab) {
+  const { page, root } = tab;
+  await page.route(/\/api\/prompt$/, (route) => route.fulfill({ json: { prompt_id: "1", node_errors: {} } }));
+  await page.evaluate(() => {
+    window.app.graph.clear();
+    window.app.graph.add(window.LiteGraph.createNode("KSampler")); // Its seed is set to randomize.
+  });
+  await tab.show(listStates().find((state) => state.name === "ready"));
+  const runOn = () => root.getByRole("button", { name: "Run on attic" }).click();
+  const bodies = [];
+  for (const press of [runOn, runOn, () => page.evaluate(() => window.app.queuePrompt(0, 1))]) {
+    const isPrompt = (request) => request.method() === "POST" && request.url().endsWith("/api/prompt");
+    const [request] = await Promise.all([page.waitForRequest(isPrompt), press()]);
+    bodies.push(request.postDataJSON());
+  }
+  const marks = bodies.map((body) => `${body.extra_data.distorch_run_on} ${body.number}`);
+  assert.deepEqual(marks, ["attic undefined", "attic undefined", "undefined undefined"]);
+  const seeds = bodies.map((body) => Object.values(body.prompt)[0].inputs.seed);
+  assert.equal(new Set(seeds).size, 3, "each press has a new seed");
 }
 
 /** Presses each kind of button. The requests are answered here, so ComfyUI's settings stay as they are. */
@@ -238,12 +266,13 @@ try {
       await tab.root.evaluate(unfold, true);
       await tab.checkLayout(`${state.name}, unfolded,`);
       await tab.checkScreen(state);
-      if (["notices", "long-texts", "job-failed"].includes(state.name)) await tab.save(`${state.name}-open-${theme}`);
+      if (OPEN_STATES.includes(state.name)) await tab.save(`${state.name}-open-${theme}`);
       await tab.root.evaluate(unfold, false);
     }
   }
   assert.deepEqual(failures, []);
   await checkButtons(tab);
+  await checkRunOn(tab);
   await checkIcon(tab);
 } finally {
   await browser.close();

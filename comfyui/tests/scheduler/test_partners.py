@@ -166,6 +166,36 @@ class Sharing(Household):
             self.assertEqual(self.partner, partners[seed - 1])
         self.assertNotIn("without", self.world.read_tab()["note"], "the picked image waits for its slow GPU")
 
+    def run_as_announced(self, seed):
+        """Runs the open workflow. Returns the GPUs of its record, which must be those that the tab has announced."""
+        self.world.guess = Prompt("", GUIDED, seed=seed)
+        self.world.tick_soon()
+        self.world.wait(5)
+        announced = self.world.read_tab()["route"]["next"]["gpus"]
+        self.run_image(seed=seed)
+        self.assertEqual(self.world.read_tab()["records"][-1]["gpus"], announced, seed)
+        return announced
+
+    def test_a_picked_image_takes_the_announced_route_and_later_images_still_share(self):
+        both = ["this GPU", ATTIC]
+        self.start()
+        self.configure(shares_images=False)
+        self.assertEqual(self.run_as_announced("alone"), ["this GPU"])
+        self.configure(shares_images=True)
+        seeds = ("shared", "another", "alone", "later")
+        self.assertEqual(list(map(self.run_as_announced, seeds)), [both, both, ["this GPU"], both])
+        self.configure(shares_images=False)
+        self.assertEqual(self.run_as_announced("shared"), both)
+
+    def test_a_cancelled_prompt_has_both_gpus_that_shared_its_steps(self):
+        self.start()
+        self.run_image()
+        self.world.run_queue([Prompt("cancelled", GUIDED)], stop_seconds=3.0)
+        self.world.executor.is_interrupted = True
+        self.world.wait(10)
+        record = self.world.read_tab()["records"][-1]
+        self.assertEqual((record["has_succeeded"], record["gpus"]), (False, ["this GPU", ATTIC]))
+
     def test_a_gpu_that_has_become_slow_drops_out(self):
         self.start()
         self.run_image()

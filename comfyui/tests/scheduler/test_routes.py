@@ -119,10 +119,10 @@ class Routes(Script):
         self.post(events.SamplingEnded("sampler", place, engine))
         self.post(events.OutputsHeld({running.item.plan.digests["sampler"]: Held([], frozenset([0]))}))
         self.stamps = self.query(route_view.list_stamps)
-        self.history = self.query(route_view.describe_history)
         waited_seconds = self.now - running.pace.start if job else 0.0
         fields = {"waited_seconds": waited_seconds, **fields}
         self.end(**{"has_hits": job is not None, "is_substituted": place != HERE, **fields})
+        self.history = route_view.describe_history(self.state, running.item.id)
         self.tick()
         return place
 
@@ -454,6 +454,25 @@ class Menu(Routes):
             self.assertEqual(self.run_image(), place, choice)
         self.configure(route="together")
         self.assertIs(self.reach_turn().engine, Engine.MIXED)
+
+    def test_all_together_names_only_the_gpus_that_the_coordinator_would_use(self):
+        self.estimates = estimate(8, 8, Estimate(4, members=(ATTIC,)))
+        self.configure(route="together")
+        shown = self.preview()
+        self.assertEqual((shown["headline"], shown["times"][0]["label"]), ("Runs on attic", "On attic"))
+        self.assertIn("more GPUs would not", shown["reason"])
+
+    def test_all_together_shows_the_gpus_and_the_time_of_its_last_prompts(self):
+        self.estimates = estimate(8, 8, Estimate(0.14, members=(HERE, ATTIC)))
+        self.configure(route="together")
+        self.assertEqual(self.preview()["headline"], "Runs on this GPU and attic")
+        for _ in range(2):
+            self.reach_turn()
+            self.post(events.StepMade("sampler", 0, 4, gpus=["den"]))
+            self.finish()
+        shown = self.preview()
+        self.assertEqual(shown["headline"], "Runs on this GPU")
+        self.assertEqual(shown["times"][0], {"label": "On this GPU as a split model", "seconds": 8, "is_measured": True})
 
     def test_the_menu_and_run_on_accept_the_same_spellings(self):
         second = make_gpu("attic/cuda:1", key="attic/GPU-2", device="cuda:1", memory_bytes=2)

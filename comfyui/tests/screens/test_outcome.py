@@ -61,12 +61,11 @@ class Line(unittest.TestCase):
 
     def test_a_job_shows_the_other_pcs_time_and_no_ratio(self) -> None:
         run = outcome.Outcome(iter([20.0, 20.1, 20.1]).__next__)
-        run.note_job("sampled ahead on den", 6.0, is_early=True)
+        run.note_job("sampled ahead on den", 6.0)
         run.record(answer(DEN, 1), seconds=6.0)
         with mock.patch.object(outcome.timing, "record_sampling", return_value=5.0):
             run.finish("there", {}, 1)
         self.assertEqual(run.describe(), "den 100 %; 6 s; sampled ahead on den")
-        self.assertEqual(run.summarise(), "Made on den in 6 s, before its turn")
 
     def test_a_split_model_on_one_gpu_names_its_place(self) -> None:
         prompt = timing.PromptTime({"sampler": mock.Mock()}, mock.Mock(), lambda: 0.0)
@@ -81,7 +80,7 @@ class Line(unittest.TestCase):
     def test_the_sentence_names_only_the_gpus_that_answered(self) -> None:
         for names, expected in (
             (["attic"], "Made on attic in 12 s"),
-            (["den", "loft", "attic"], "Made on attic, den and loft in 12 s"),
+            (["den", "loft", "attic"], "Made on this GPU, attic and loft in 12 s"),
             (["den", "den/cuda:1"], "Made on this GPU and den/cuda:1 in 12 s"),
             (["a", "b", "c", "d"], "Made on 4 GPUs in 12 s"),
             ([], ""),
@@ -90,7 +89,9 @@ class Line(unittest.TestCase):
             run.record(answer([{"node_name": node, "share": 0.5} for node in names], 1), seconds=1.0)
             with mock.patch.object(outcome.endpoint_state.machine, "nodes", ("den",)):
                 run.finish("there", {}, 1)
-                self.assertEqual(run.summarise(), expected)
+                with mock.patch.object(outcome.late, "show") as show:
+                    run.show()
+            self.assertEqual("".join(call.args[0] for call in show.call_args_list), expected)
 
     def test_a_forecast_is_labelled(self) -> None:
         self.assertEqual(

@@ -7,6 +7,7 @@ import functools
 import pathlib
 import re
 import unittest
+import urllib.parse
 from unittest import mock
 
 import tab_scenes
@@ -23,6 +24,7 @@ ROWS = {
     "no-other-gpu": ["idle"],
     "just-paired": ["idle", "test", "measuring"],
     "ready": ["idle", "ready: Run on attic", "ready: Run on loft"],
+    "past-prompts": ["idle", "ready: Run on attic", "ready: Run on loft"],
     "queue": ["current", "queued", "queued"],
     "queue-on-four-gpus": ["current", "queued", "queued", "queued"],
     "short-queue": ["current", "queued", "unneeded"],
@@ -112,6 +114,17 @@ class States(unittest.TestCase):
             icon = read_view(name)["icon"]
             self.assertEqual((icon["text"], icon["tone"]), (text, tone), name)
 
+    def test_a_past_prompt_has_its_time_its_file_and_its_gpus(self):
+        (fold,) = (fold for fold in read_view("past-prompts")["folds"] if fold["key"] == "records")
+        shared, odd, cancelled, video, _ = fold["prompts"]
+        fields = ("unix_time", "title", "more_files", "gpus", "duration")
+        expected = [1.8e9 + 120, "ComfyUI_00013_.png", "+1", "On this GPU and attic", "36 s"]
+        self.assertEqual([shared[field] for field in fields], expected)
+        self.assertEqual((cancelled["title"], cancelled["gpus"]), ("Not finished", "On attic"))
+        self.assertEqual((video["title"], video["thumbnail"]), ("clip_00001_.mp4", ""))
+        query = {"filename": [odd["title"]], "subfolder": ["a/b"], "type": ["output"]}
+        self.assertEqual(urllib.parse.parse_qs(odd["thumbnail"].removeprefix("/view?")), query)
+
     def test_a_frozen_process_is_named(self):
         for name, text in (
             ("frozen-worker", "attic has stopped making progress."),
@@ -163,9 +176,9 @@ class States(unittest.TestCase):
 
     def test_gain(self):
         for name, headline, text in (
-            ("ready", "2.1 times as fast as ComfyUI alone", "8 prompts took 74 s: 4 here, 3 on attic, 1 on loft."),
-            ("made-slower", "1.3 times as long as ComfyUI alone", "4 prompts took 61 s: 3 here, 1 on attic."),
-            ("notices", "8 prompts took 74 s", "8 here. No comparison with ComfyUI alone."),
+            ("ready", "2.1 times as fast as ComfyUI alone", "8 prompts took 74 s: 4 on this GPU, 3 on attic, 1 on loft."),
+            ("made-slower", "1.3 times as long as ComfyUI alone", "4 prompts took 61 s: 3 on this GPU, 1 on attic."),
+            ("notices", "8 prompts took 74 s", "8 on this GPU. No comparison with ComfyUI alone."),
         ):
             gain = read_view(name)["gain"]
             self.assertEqual((gain["headline"], gain["text"]), (headline, text))

@@ -64,9 +64,9 @@ class Executor:
                 self._cache = {}
                 self._note(is_success=False)
             self.seconds[prompt.id] = world.now - began
-            history = route_view.describe_history(world.scheduler.state)
-            world.invariants.check_image(self._item, self.places[prompt.id], history, self.partners.get(prompt.id))
             world.post(dataclasses.replace(self._end, waiting_ids={other.id for other in world.queue}))
+            history = route_view.describe_history(world.scheduler.state, self._item.id)
+            world.invariants.check_image(self._item, self.places[prompt.id], history, self.partners.get(prompt.id))
             world.send_prompts()
         self.is_executing = False
 

@@ -11,7 +11,7 @@ from ....prompts.plan import Mode, Plan
 from ...reasons import Reason
 from .. import options, records
 from ..events import PromptEnded
-from ..queued import Queued, Running
+from ..queued import EVERY_GPU, Queued, Running
 from ..retries import backoffs
 from ..state import State
 from ..timing.forecast import HERE
@@ -48,19 +48,23 @@ def explain_result(running: Running, end: PromptEnded) -> tuple[str, str]:
     route = running.route
     if end.fallback_reason:
         return records.COMFYUI, (Reason.LEFT_JOB if job else Reason.RESTARTED)(error=end.fallback_reason)
-    if plan.loaders and not end.has_run_sampler:
+    if plan.loaders and not end.has_run_sampler and end.is_success:
         return records.COMFYUI, Reason.NO_SAMPLING()
-    if job is not None and end.has_hits:
+    if job is not None and (end.has_hits or not end.is_success):
         reason = route.reason if job.purpose is Purpose.ROUTED else JOB_REASONS.get(job.purpose, Reason.SAMPLED_AHEAD)()
         return job.gpu, reason if running.job else Reason.PARTLY_USED(cause=reason)
     if running.gpu:
         return running.gpu, route.reason if route.gpu else Reason.CHOSEN_GPU()
+    if running.chosen_gpu not in ("", EVERY_GPU) and route.partner is None and not end.is_success:
+        return running.chosen_gpu, route.reason if route.gpu else Reason.CHOSEN_GPU()  # It has waited for that GPU.
     if plan.mode is Mode.SHARED and end.is_substituted:
         return records.CLUSTER, route.reason
     if plan.mode is Mode.EXPLICIT and plan.loaders:
         return records.CLUSTER, Reason.EXPLICIT_LOADER()
     if running.helping_partner and not running.partner_obstacle:
         return records.COMFYUI, Reason.SHARED_STEPS(gpu=running.helping_partner)
+    if route.partner is not None and not end.is_success:
+        return records.COMFYUI, route.reason
     if route.partner is not None:
         gpu = route.partner.gpu
         cause = Reason.MUST_LOAD(place=gpu) if running.has_divided_steps else Reason.NO_DIVISION()

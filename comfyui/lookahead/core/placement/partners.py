@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Gives the running prompt's samplers a partner, and decides how long a step waits for that partner's rows.
+"""Starts the job of the running prompt's partner, and decides how long a step waits for that partner's rows.
 
 ComfyUI divides each step in the same way whether or not the partner's child computes its rows.
 """
@@ -22,19 +22,8 @@ from ..timing.forecast import HERE
 from ..timing.pace import Loaded
 from ..workers import idle_jobs, jobs, ownership
 from ..workers.job import Purpose
-from . import filters, origins, schedule
+from . import filters, schedule
 from .division import Partner
-from .routes import Cause
-
-
-def list_partners(state: State, running: Running) -> dict[str, Partner]:
-    """Returns the partner of each sampler that has one. A sampling that was made before keeps its division."""
-    route = running.route
-    if route.place != HERE or route.cause is Cause.CHOICE:
-        return {}
-    partners = dict.fromkeys(running.item.plan.loaders, route.partner)
-    partners |= {node: origins.read_partner(state.household, origin) for node, origin in running.wanted.items()}
-    return {node: partner for node, partner in partners.items() if partner is not None}
 
 
 def begin(state: State, running: Running, event: events.SharingBegan) -> None:

@@ -82,19 +82,25 @@ def may_change(item: Queued) -> bool:
     return any(classes[node].may_change for node in graph.ancestors(item.prompt, item.plan.loaders))
 
 
+def list_uncached(item: Queued, known: Origins, is_cached: Callable[[str], bool]) -> dict[str, Origin]:
+    """Returns the part of list_wanted that runs again, because ComfyUI's cache lacks those samplings' own results."""
+    wanted = list_wanted(item, known)
+    trusts_cache = wanted.keys() != item.plan.loaders.keys() or not may_change(item)
+
+    def has_result(node: str, origin: Origin) -> bool:
+        is_same = known.cached.get(item.name_sampling(node)) == origin
+        return trusts_cache and is_same and is_cached(item.plan.digests[node])
+
+    return {node: origin for node, origin in wanted.items() if not has_result(node, origin)}
+
+
 def follow_origin(item: Queued, known: Origins, household: Household, is_cached: Callable[[str], bool]) -> Finding:
     """A sampling whose own result is still in ComfyUI's cache does not run again, and so fixes no place."""
-    digests = item.plan.digests
     by_node = list_wanted(item, known)
     new_digests = [item.name_sampling(node) for node in item.plan.loaders if node not in by_node]
     is_foreign = any(origins.read_stamp(item.extra_data, digest) for digest in new_digests)
     warning = Reason.FOREIGN_ORIGIN() if is_foreign else ""
-    trusts_cache = bool(new_digests) or not may_change(item)
-
-    def has_result(node: str, origin: Origin) -> bool:
-        return trusts_cache and is_cached(digests[node]) and known.cached.get(item.name_sampling(node)) == origin
-
-    wanted = [origin for node, origin in by_node.items() if not has_result(node, origin)]
+    wanted = list(list_uncached(item, known, is_cached).values())
     if not wanted:
         return Finding(warning=warning)
     origin = wanted[0]

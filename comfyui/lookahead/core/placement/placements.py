@@ -18,7 +18,7 @@ from ..queued import Running
 from ..state import State
 from ..timing import route_times
 from ..workers.job import Job
-from . import partners, route_events
+from . import route_events
 from .routes import Engine
 
 
@@ -34,9 +34,9 @@ def decide(state: State, running: Running, event: events.PlacementAsked) -> None
     if placement is not None and running.restart_obstacle and not placement.keeps_loaders:
         route_events.give_up(state, running, running.restart_obstacle)
         placement = None
-    by_sampler = partners.list_partners(state, running) if can_move and placement is None else {}
+    divisions = running.route.divisions if can_move and placement is None else ()
     kept_files = _choose_kept_files(state, plan, event)
-    state.outbox.add(Placed(placement, running.route, kept_files, tuple(by_sampler.items())))
+    state.outbox.add(Placed(placement, running.route, kept_files, divisions))
 
 
 def _choose_kept_files(state: State, plan: Plan, event: events.PlacementAsked) -> frozenset[frozenset[str]]:

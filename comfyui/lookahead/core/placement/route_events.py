@@ -63,7 +63,7 @@ def prepare(state: State) -> None:
 def choose(state: State, event: events.RouteAsked) -> None:
     item = event.item
     if not situations.is_automatic(state, item):
-        state.outbox.add(RouteChosen(Route(is_required=bool(item.plan.remote_files))))
+        state.outbox.add(RouteChosen(situations.find_route(state, item, is_at_turn=True)[0]))
         return
     for gpu in state.household.others if item.plan.needs_guest else ():  # A backoff could only fail this prompt.
         state.backoffs.forget(backoffs.identify_direct(item.plan, gpu))
@@ -71,8 +71,7 @@ def choose(state: State, event: events.RouteAsked) -> None:
     subject = situations.find_subject(state, item)
     request_age = route_times.request_estimates(state, item, subject, is_at_turn=True) if subject else math.inf
     waiting = state.routing.count_waiting(state.now, event.queue_length)
-    situation = situations.describe(state, item, waiting, is_at_turn=True)
-    route = routes.choose_route(situation)
+    route, situation = situations.find_route(state, item, waiting, is_at_turn=True)
     if event.waited_seconds < _find_wait_seconds(state, item, situation, route, request_age):
         if not event.waited_seconds:
             state.outbox.tick_soon()

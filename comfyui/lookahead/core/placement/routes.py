@@ -81,6 +81,7 @@ class Option:
     has_failed_jobs: bool = False  # Its recent jobs for this workflow have failed.
     busy_seconds: float = 0.0  # It samples another prompt of the queue, whose work would be lost.
     memory_bytes: int = 0
+    members: tuple[str, ...] = ()  # Of TOGETHER: the places that would compute the steps. It is empty if unknown.
 
 
 class Pin(NamedTuple):
@@ -99,6 +100,15 @@ class Sharing(NamedTuple):
     is_ready: bool  # Otherwise its child must first start or load.
 
 
+class Sampler(NamedTuple):
+    """One sampler of the prompt. A sampling that was made before keeps the division of its steps."""
+
+    node: str
+    is_new: bool = True
+    partner: Partner | None = None  # It has shared the earlier sampling's steps.
+    needs_partner: bool = False  # That partner can compute, and ComfyUI's cache lacks the result.
+
+
 @dataclasses.dataclass(frozen=True)
 class Situation:
     options: Mapping[str, Option]  # By place. HERE is always among them.
@@ -113,6 +123,8 @@ class Situation:
     awaited: str = ""  # An absent PC or GPU that could compute it.
     repeats: Pin | None = None  # It is set if ComfyUI's cache has all samplings, from this place.
     allows_single_images: bool = True
+    samplers: tuple[Sampler, ...] = (Sampler(""),)
+    prepared_gpu: str = ""  # It has sampled the prompt before Run.
     sharing: Sharing | None = None
     sharing_setback: str = ""  # A clause on why a backoff leaves a partner out.
     current: str = HERE  # The place of the workflow's previous single prompt.
@@ -133,13 +145,22 @@ class Route:
     warning: str = ""  # A clause.
     cold_gpu: str = ""  # This GPU would be faster with loaded models, so it loads them meanwhile.
     partner: Partner | None = None  # It shares the steps of ComfyUI's own model. The place is then HERE.
-    shared_seconds: float = 0.0  # The expected time with that partner.
+    shared_seconds: float = 0.0  # The expected time with that partner, or 0 if it is unknown.
+    divisions: tuple[tuple[str, Partner], ...] = ()  # The samplers whose steps are divided, each with its partner.
+    members: tuple[str, ...] = ()  # See Option.members.
+    prepared_gpu: str = ""  # ComfyUI adopts the image that this GPU has sampled before Run.
     times: Mapping[str, Timing] = dataclasses.field(default_factory=dict)  # Of its place, and of the alternative.
 
     @property
     def gpu(self) -> str:
         """The only GPU that computes instead of ComfyUI's, or ""."""
         return "" if self.place == TOGETHER else self.place
+
+    def list_places(self) -> tuple[str, ...]:
+        """Returns the GPUs that are expected to compute steps. It has TOGETHER if the coordinator's choice is unknown."""
+        if self.prepared_gpu:
+            return (self.prepared_gpu,)
+        return (HERE, self.partner.gpu) if self.partner else self.members or (self.place,)
 
 
 def name_place(place: str) -> str:
@@ -148,6 +169,7 @@ def name_place(place: str) -> str:
 
 def choose_route(situation: Situation) -> Route:
     route = _choose(situation) if situation.sharing is None else _choose_with_sharing(situation, situation.sharing)
+    route = _divide_steps(situation, route)
     timings = {place: option.timing for place, option in situation.options.items() if option.timing}
     others = [place for place in timings if place != HERE and not situation.options[place].obstacle]
     alternative = HERE if route.place != HERE else min(others, key=lambda place: timings[place].seconds, default=HERE)
@@ -157,8 +179,26 @@ def choose_route(situation: Situation) -> Route:
         is_required=situation.is_required and route.place != HERE,
         is_needed=bool(situation.need),
         warning=route.warning or situation.warning,
+        members=situation.options.get(route.place, Option()).members,
+        prepared_gpu=situation.prepared_gpu,
         times={place: timings[place] for place in shown if place in timings},
     )
+
+
+def _divide_steps(situation: Situation, route: Route) -> Route:
+    """Gives the new samplers the route's partner, and the others the partner of their earlier sampling."""
+    if route.place != HERE or route.cause is Cause.CHOICE:
+        return route
+    divisions = []
+    computing = []
+    for sampler in situation.samplers:
+        if partner := route.partner if sampler.is_new else sampler.partner:
+            divisions.append((sampler.node, partner))
+            computing += [partner] if sampler.is_new or sampler.needs_partner else []
+    partner = next(iter(computing), None)
+    is_timed = partner is not None and route.partner is not None and partner.gpu == route.partner.gpu
+    seconds = route.shared_seconds if is_timed else 0.0
+    return dataclasses.replace(route, partner=partner, shared_seconds=seconds, divisions=tuple(divisions))
 
 
 def _choose_with_sharing(situation: Situation, sharing: Sharing) -> Route:

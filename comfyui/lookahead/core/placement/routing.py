@@ -9,7 +9,7 @@ import collections
 import itertools
 import math
 import statistics
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
 from typing import NamedTuple
 
 from ....lru import LRU
@@ -38,6 +38,8 @@ class Routing:
         self.readings: LRU[Subject, Reading] = LRU(MAX_SUBJECTS)
         self.requests: dict[Subject, Reading] = {}  # Those without an answer yet.
         self.loaded: dict[str, Loaded] = {}  # By place: the models that ComfyUI's replaced loaders have there.
+        # By route_times.identify_group: the places that have computed the latest prompt of all GPUs together.
+        self.members: LRU[Hashable, tuple[str, ...]] = LRU(MAX_SUBJECTS)
         self.homes: dict[str, str] = {}  # By Plan.shape: the GPU that computes in place of ComfyUI, which cannot.
         self.unequal_partners: set[str] = set()  # A GPU of ComfyUI's model is among them if its runtime differs.
         self.group_doubts: Mapping[str, GroupDoubt | None] = {}  # See Tick.

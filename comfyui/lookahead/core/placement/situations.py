@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Turns the state into the input of routes.py."""
+"""Finds a prompt's route. It turns the state into the input of routes.py."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from ..timing.estimates import TOGETHER, Estimates, Subject
 from ..timing.forecast import HERE
 from ..timing.pace import Change
 from ..workers.job import Purpose
-from . import filters, pins
+from . import filters, origins, pins, routes
 from .division import Partner
-from .routes import MIN_SHARED_SPEEDUP, Cause, Engine, Option, Pin, Sharing, Situation
+from .routes import MIN_SHARED_SPEEDUP, Cause, Engine, Option, Pin, Route, Sampler, Sharing, Situation
 
 
 def is_automatic(state: State, item: Queued) -> bool:
@@ -40,19 +40,33 @@ def find_subject(state: State, item: Queued) -> Subject | None:
     return route_times.make_subject(state, plan, is_chosen)
 
 
+def find_route(state: State, item: Queued, waiting: int = 0, is_at_turn: bool = False) -> tuple[Route, Situation]:
+    """Returns the route that the tab shows before Run, and that the prompt takes at its turn, with its basis.
+
+    waiting is the number of prompts behind it.
+    """
+    plan = item.plan
+    if not is_automatic(state, item):
+        reason = "" if plan.moves else plan.obstacle or Reason.NO_LOADER()
+        return Route(HERE, reason, is_required=bool(plan.remote_files)), Situation({HERE: Option()})
+    situation = describe(state, item, waiting, is_at_turn)
+    return routes.choose_route(situation), situation
+
+
 def describe(state: State, item: Queued, waiting: int = 0, is_at_turn: bool = False) -> Situation:
-    """Without is_at_turn, it describes the prompt as if an idle ComfyUI were to run it alone."""
+    """Without is_at_turn, the prompt runs alone. Only the open workflow follows a queue that is waiting now."""
     plan = route_times.unshare(item.plan)
     subject = find_subject(state, item)
     estimates = route_times.find_estimates(state, subject) if subject else Estimates()
     pin, warning = state.find_pin(item)
-    has_waited = is_at_turn and state.records.has_waited(item.id)
+    has_waited = state.records.has_waited(item.id) if is_at_turn else item is state.preview and state.queue_length > 0
+    samplers = _list_samplers(state, item)
     need = _find_need(state, plan, estimates)
     by_place = _list_options(state, item, estimates, pin, bool(need), is_at_turn)
     if obstacle := filters.check_workflow(state, plan):
         if not plan.targets:
             warning = obstacle if pin and pin.place != HERE else ""
-        return Situation(by_place, obstacle=obstacle, warning=warning)
+        return Situation(by_place, obstacle=obstacle, warning=warning, samplers=samplers)
     if not is_automatic(state, item):
         return Situation(by_place, allows_single_images=False)
     if pin is not None and pin.engine is Engine.COMFYUI and by_place[pin.place].engine is not pin.engine:
@@ -73,6 +87,8 @@ def describe(state: State, item: Queued, waiting: int = 0, is_at_turn: bool = Fa
         awaited=_find_awaited(state, plan),
         repeats=_find_repeated(state, item),
         allows_single_images=allows_single_images,
+        samplers=samplers,
+        prepared_gpu=_find_prepared_gpu(state, plan, pin),
         sharing=_find_sharing(state, plan, by_place) if may_share else None,
         sharing_setback=_explain_sharing_backoff(state, plan) if may_share else "",
         current=pins.find_place(state.household, state.origins.find_current(plan)) or HERE,
@@ -81,6 +97,25 @@ def describe(state: State, item: Queued, waiting: int = 0, is_at_turn: bool = Fa
         queue_position=state.routing.queue_position if has_waited else 0,
         has_waited=has_waited,
     )
+
+
+def _list_samplers(state: State, item: Queued) -> tuple[Sampler, ...]:
+    known = {} if state.is_next_seed(item) else pins.list_wanted(item, state.origins)
+    uncached = pins.list_uncached(item, state.origins, state.held.__contains__) if known else {}
+    samplers = []
+    for node in item.plan.loaders:
+        partner = origins.read_partner(state.household, known[node]) if node in known else None
+        is_present = partner is not None and partner.gpu in state.household.others
+        can_compute = partner is not None and is_present and not filters.check_partner(state, item.plan, partner.gpu)
+        samplers.append(Sampler(node, node not in known, partner, can_compute and node in uncached))
+    return tuple(samplers)
+
+
+def _find_prepared_gpu(state: State, plan: Plan, pin: Pin | None) -> str:
+    job = state.jobs.get(plan.key)
+    if job is None or not state.is_guess(job) or not job.has_sampled:
+        return ""
+    return job.gpu if pin is None or state.follows_pin(pin, plan, job.gpu) else ""
 
 
 def _find_sharing(state: State, plan: Plan, by_place: Mapping[str, Option]) -> Sharing | None:
@@ -155,6 +190,7 @@ def _list_options(
             has_failed_jobs=state.backoffs.is_suspended(backoffs.identify_work(plan, place)),
             busy_seconds=busy.get(place, 0.0),
             memory_bytes=listed.memory_bytes if listed else 0,
+            members=route_times.expect_members(state, plan, engine, estimates) if place == TOGETHER else (),
         )
     return by_place
 

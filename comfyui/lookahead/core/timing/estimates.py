@@ -22,6 +22,7 @@ class Estimate(NamedTuple):
     load_seconds: float = 0.0  # For reading its models from that PC's disk, even if they are loaded now.
     copy_seconds: float = 0.0  # For the files that this PC still lacks.
     obstacle: str = ""  # A clause on why the prompt does not fit. If it is set, the times mean nothing.
+    members: tuple[str, ...] = ()  # The sorted places that compute a split model's steps.
 
 
 @dataclasses.dataclass(frozen=True)

@@ -78,18 +78,19 @@ def learn(state: State, running: Running, event: events.PromptEnded) -> None:
         state.backoffs.count(backoffs.identify_partner(plan, route.partner.gpu), Reason.NO_DIVISION())
     if running.taken_job is not None and running.taken_job.gpu != route.place:
         return  # It was sampled ahead.
-    if route.place == TOGETHER and len(running.list_members()) == 1:
-        _note_unshared(state, running)
-        return
     # A queue's prompts compete with the jobs for the CPU, and a job's prompt may have begun early.
     is_typical = running.is_single and running.is_warm and not event.is_cold and not running.has_had_job_before
-    is_comparable = route.engine is not Engine.MIXED and not running.has_restarted  # A second run skips samplers.
-    if is_typical and is_comparable:
-        route_times.record_total(state, plan, route.place, state.now - running.began)
-    elif route.place == TOGETHER and is_comparable and running.pace.is_timed:
-        # No job measures this place, and a user who alternates between models has only prompts that load them.
-        step_seconds = sum(timed.step_seconds * timed.steps for timed in running.pace.time_samplers().values())
-        route_times.record_total(state, plan, TOGETHER, step_seconds + state.now - running.pace.last_step)
+    seconds = _measure_total(state, running, is_typical)
+    members = tuple(sorted(running.list_members())) if route.place == TOGETHER else ()
+    if members:
+        state.routing.members[route_times.identify_group(state, plan, route.engine)] = members
+    if seconds is not None and route.engine is Engine.MIXED:
+        route_times.record_mixed_total(state, plan, seconds)
+    elif seconds is not None and len(members) != 1:
+        route_times.record_total(state, plan, route.place, seconds)
+    if len(members) == 1:
+        _note_unshared(state, running)
+        return
     if route.place == HERE:
         route_times.record_local_success(state, plan)
         _plan_trials(state, running)
@@ -97,6 +98,19 @@ def learn(state: State, running: Running, event: events.PromptEnded) -> None:
     state.backoffs.forget(backoffs.identify_route(plan, route.place))
     if running.taken_job is None:
         state.routing.loaded[route.place] = Loaded.of(plan)
+
+
+def _measure_total(state: State, running: Running, is_typical: bool) -> float | None:
+    """Returns the seconds that an ended prompt takes with loaded models, or None if it does not show them."""
+    if running.has_restarted:  # A second run skips samplers.
+        return None
+    if is_typical:
+        return state.now - running.began
+    if running.route.place != TOGETHER or not running.pace.is_timed:
+        return None
+    # No job measures this place, and a user who alternates between models has only prompts that load them.
+    step_seconds = sum(timed.step_seconds * timed.steps for timed in running.pace.time_samplers().values())
+    return step_seconds + state.now - running.pace.last_step
 
 
 def _judge_partner(state: State, running: Running, event: events.PromptEnded) -> None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import dataclasses
 import math
 import statistics
+from collections.abc import Hashable
 
 from ....prompts.plan import Mode, Plan
 from ..actions import ReadEstimates
@@ -38,6 +39,7 @@ CORRECTION_SAMPLES = 3
 SLOW_COUNT = "slow prompts"  # Of ComfyUI, in a row. They took much longer than estimated.
 MEMORY_COUNT = "prompts out of memory"  # The same.
 FORWARDS = "forwards per step"
+MIXED_TOTAL = "total with any numerics"  # Of Engine.MIXED. Automatic must not take it for another engine's time.
 
 
 def unshare(plan: Plan) -> Plan:
@@ -126,6 +128,15 @@ def record_total(state: State, plan: Plan, place: str, seconds: float) -> None:
             _add(state, Key(place, work, CORRECTION), seconds / estimated, CORRECTION_SAMPLES)
 
 
+def record_mixed_total(state: State, plan: Plan, seconds: float) -> None:
+    _add(state, Key(TOGETHER, plan.kind, MIXED_TOTAL), seconds, SHARED_SAMPLES)
+
+
+def identify_group(state: State, plan: Plan, engine: Engine) -> Hashable:
+    """Returns the facts on which the coordinator's choice among all GPUs depends."""
+    return plan.kind, engine, state.household.others
+
+
 def record_local_success(state: State, plan: Plan) -> None:
     estimated = _estimate_seconds(find_estimates(state, make_subject(state, plan)), HERE)
     measured = state.forecast.measure_total(plan, HERE)
@@ -155,6 +166,12 @@ def _is_doubted(state: State, plan: Plan, quantity: str) -> bool:
 
 
 # The following functions forecast.
+
+
+def expect_members(state: State, plan: Plan, engine: Engine, estimates: Estimates) -> tuple[str, ...]:
+    """Returns the places that would compute with all GPUs together. An earlier prompt overrides the estimate."""
+    estimate = estimates.by_place.get(TOGETHER)
+    return state.routing.members.get(identify_group(state, plan, engine)) or (estimate.members if estimate else ())
 
 
 def has_run_out_of_memory(state: State, plan: Plan) -> bool:
@@ -215,14 +232,20 @@ def _time_together(state: State, plan: Plan, estimates: Estimates) -> Timing | N
     return Timing(max(expected, _scale_to_measurements(state, plan, estimates)))
 
 
+def _time_mixed(state: State, plan: Plan, estimates: Estimates) -> Timing | None:
+    if (total := state.forecast.times.find(TOGETHER, plan.kind, MIXED_TOTAL)) is not None:
+        return Timing(statistics.mean(total.values), is_measured=True)
+    estimated = _estimate_seconds(estimates, TOGETHER)
+    return Timing(estimated) if estimated else None
+
+
 def time_place(state: State, plan: Plan, place: str, engine: Engine, estimates: Estimates) -> Timing | None:
     """Returns None if there is neither a measurement nor an estimate."""
     estimate = estimates.by_place.get(place)
     if place == HERE:
         timing = _time_here(state, plan, estimates)
-    elif engine is Engine.MIXED:  # It is never measured, because Automatic must not take its time for another engine's.
-        estimated = _estimate_seconds(estimates, place)
-        timing = Timing(estimated) if estimated else None
+    elif engine is Engine.MIXED:
+        timing = _time_mixed(state, plan, estimates)
     elif place == TOGETHER:
         timing = _time_together(state, plan, estimates)
     elif measured := state.forecast.measure_total(plan, place):

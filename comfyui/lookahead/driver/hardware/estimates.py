@@ -58,16 +58,20 @@ def read(action: actions.ReadEstimates, usage: gpus.Usage) -> Estimates:
     answer = client.send("POST", "/v1/prompt-forecast", request, TIMEOUT_SECONDS)
     by_place = {gpu.name: answer["gpus"].get(_name_device(gpu)) for gpu in household.usable}
     by_place.update({HERE: answer.get("here"), TOGETHER: answer.get("together")})
+    places = {_name_device(gpu): gpu.name for gpu in household.gpus}
     return Estimates(
-        by_place={place: _read_estimate(fields) for place, fields in by_place.items() if fields},
+        by_place={place: _read_estimate(fields, places) for place, fields in by_place.items() if fields},
         exceeds_ram=answer["exceeds_ram"],
         reads_from_disk=memory.has_dynamic_vram(),
         advice=answer.get("advice", ""),
     )
 
 
-def _read_estimate(fields: Mapping[str, Any]) -> Estimate:
-    return Estimate(fields["seconds"], fields["load_seconds"], fields["copy_seconds"], fields.get("obstacle", ""))
+def _read_estimate(fields: Mapping[str, Any], places: Mapping[str, str]) -> Estimate:
+    """places has the other GPUs' names by NODE/DEVICE. Any further device is ComfyUI's own."""
+    members = tuple(sorted({places.get(device, HERE) for device in fields.get("devices", ())}))
+    times = fields["seconds"], fields["load_seconds"], fields["copy_seconds"]
+    return Estimate(*times, fields.get("obstacle", ""), members)
 
 
 def _name_device(gpu: GPU) -> str:

@@ -5,7 +5,7 @@
 export const api: {
   clientId?: string;
   fetchApi(route: string, options?: RequestInit): Promise<Response>;
-  addEventListener(event: "promptQueued" | "graphChanged" | "reconnected", listener: () => void): void;
+  addEventListener(event: "promptQueued" | "graphChanged" | "reconnecting" | "reconnected", listener: () => void): void;
   addEventListener<T>(
     event: "distorch_check" | "executed" | "promptQueueing" | "status",
     listener: (event: CustomEvent<T>) => void,

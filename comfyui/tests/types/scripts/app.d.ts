@@ -73,6 +73,7 @@ interface Extension {
 export const app: {
   registerExtension(extension: Extension): void;
   graphToPrompt(): Promise<{ output: unknown; workflow: unknown }>;
+  queuePrompt(position: number, batchCount: number): Promise<unknown>;
   refreshComboInNodes?(): Promise<void>;
   graph?: Graph;
   rootGraph?: Graph;
