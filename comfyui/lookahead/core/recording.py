@@ -93,7 +93,7 @@ def _list_gpus(running: Running, end: events.PromptEnded, samplings: dict[str, S
     unfinished = running.item.plan.loaders.keys() - samplings.keys()
     if not gpus or unfinished and not end.is_success:
         # The core cannot name the GPUs in the answers to distorch's own loaders, because it may have no list of GPUs.
-        has_members = running.item.plan.moves and not end.fallback_reason and place in (HERE, CLUSTER)
+        has_members = running.item.plan.movable and not end.fallback_reason and place in (HERE, CLUSTER)
         members = {gpu for node in unfinished for gpu in running.members.get(node, ())} if has_members else set()
         gpus += map(name_place, sorted(members) or [place])
     return tuple(dict.fromkeys(gpus))

@@ -140,7 +140,7 @@ class Hooks:
             with self._observer.observing(turn.running, cache, unique_id, input_data_all):
                 result = await turn.run_node(unique_id, call, obj, input_data_all)
             with logging_errors():
-                prompt_record.show_sampling(self.dispatcher, turn.running, unique_id)
+                prompt_record.show_sampling(self.dispatcher, turn.running, unique_id, turn.way.fallback_reason)
             if not is_announced:
                 await user_prompt.announce(call, obj, input_data_all, result[0])
             self._observer.note_outputs(input_data_all, result[0])
@@ -212,7 +212,7 @@ class Hooks:
 
         Returns False if a file cannot be loaded now, so that the prompt must stay in ComfyUI.
         """
-        if not item.plan.moves or not item.plan.targets:
+        if not item.plan.can_move:
             return True
         changes = self._loaded.find_changes({node: item.prompt[node] for node in item.plan.digests})
         if changes.replaced and not changes.unreadable:
@@ -235,7 +235,7 @@ class Hooks:
         if running.gpu:
             helpers.add(running.gpu)
         self._helpers |= helpers
-        remote = followed.turn.list_remote_nodes() if followed.turn else ()
+        remote = followed.turn.way.list_remote_nodes() if followed.turn else ()
         followed.sources.add(remote, list(map(Helper, helpers)))
         followed.sources.add_plan(followed.call.prompt, running.item.plan)
         if followed.has_keys:
@@ -262,7 +262,8 @@ class Hooks:
         item = dispatcher.find_item(entry, is_shared=route.place == TOGETHER)
         dispatcher.post(events.PromptBegan(item, len(dispatcher.queue.queue), route))
         dispatcher.start()
-        running = RunningPrompt(item, times, route=route)
+        repeatable = dispatcher.query(lambda state: state.switch.list_repeatable_nodes(item.plan))
+        running = RunningPrompt(item, times, repeatable, route=route)
         prompt_record.begin(running)
         return running
 

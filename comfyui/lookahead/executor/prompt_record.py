@@ -25,8 +25,8 @@ def begin(running: RunningPrompt) -> None:
         running.times.recorded_nodes = running.item.plan.loaders
 
 
-def show_sampling(dispatcher: Dispatcher, running: RunningPrompt, node: str) -> None:
-    """Shows the line below a node that has just returned, if it is a sampler."""
+def show_sampling(dispatcher: Dispatcher, running: RunningPrompt, node: str, fallback_reason: str) -> None:
+    """Shows the line below a node that has just returned, if it is a sampler. See Way.fallback_reason."""
     timed = running.times.nodes.get(node)
     if timed is None or timed.reports is None or node in running.first_run.reused:
         return
@@ -34,8 +34,8 @@ def show_sampling(dispatcher: Dispatcher, running: RunningPrompt, node: str) -> 
     seconds = sum(report.seconds for report in timed.reports) if timed.reports else timed.seconds
     dispatcher.post(events.SamplerTimed(node, seconds, gpus))
     notices = list(dict.fromkeys(notice for report in timed.reports for notice in report.notices))
-    if not timed.reports and (reason := running.fallback_reason or running.reader and running.reader.reason):
-        notices.append(f"computed with ComfyUI's own model: {reason}")
+    if not timed.reports and fallback_reason:
+        notices.append(f"computed with ComfyUI's own model: {fallback_reason}")
     if sentence := dispatcher.query(lambda state: route_view.describe_sampling(state, node)):
         late.show("\n".join([*notices, sentence]))
 

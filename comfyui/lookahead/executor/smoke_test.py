@@ -31,10 +31,9 @@ import torch
 from ...gain.queues import Queues
 from ...host import interrupt, versions
 from ...prompts import planner
-from ...prompts.plan import Mode
+from ...prompts.plan import NO_JOB, Mode, WorkerKind
 from ..core import actions
 from ..core.options import Imports, Permissions
-from ..core.placement.routes import Route
 from ..core.queued import Inputs, Queued
 from ..core.retries import failures
 from ..core.workers.job import Phase
@@ -52,6 +51,9 @@ from .output_adoption import OutputAdoption
 from .running import RunningPrompt
 from .substituter import Substituter
 from .turn import Turn
+from .ways.adopted_job import AdoptedJob
+from .ways.choice import KeptFiles
+from .ways.way import Way
 
 log = logging.getLogger("distorch")
 
@@ -256,33 +258,38 @@ class _QuietAdoption(OutputAdoption):
         self.has_hits = True
 
 
+class _QuietJob(AdoptedJob):
+    adoption_class = _QuietAdoption
+
+
 class _TestTurn(Turn):
     """It takes a readiness job in the place of the job that the core would choose."""
-
-    adoption_class = _QuietAdoption
 
     def __init__(self, dispatcher: Dispatcher, tracer: Tracer, call: adapter.Execution, data: JobData) -> None:
         plan = planner.make_plan(call.prompt, call.outputs, Catalog(Permissions(), Imports()), Mode.OTHER_PCS)
         item = Queued(call.id, 0, call.prompt, plan, call.extra_data, call.outputs)
         running = RunningPrompt(item, Queues(dispatcher.clock).begin(call.id, call.prompt, call.outputs))
         super().__init__(dispatcher, Substituter(), tracer.call_keys, tracer, running, call.executor.caches.outputs)
-        job = dataclasses.replace(data.job, item=item, cut=item.cut({}), has_output_plan=True)
+        job = dataclasses.replace(
+            data.job, item=item, cut=item.cut(plan.find_job() or NO_JOB, {}), worker_kind=WorkerKind.LOCAL
+        )
         self.received: torch.Tensor | None = None  # By the last node.
         self.has_seen_progress = False
         self._data = dataclasses.replace(data, job=job)
+        self._tracer = tracer
 
-    def _ask_placement(self, must_stay: bool) -> tuple[JobData | None, actions.Placed]:
+    def _choose_way(self, must_stay: bool) -> tuple[Way, KeptFiles]:
         job = self._data.job
         placement = actions.Placement(job.gpu, (), frozenset(job.cut.prompt), keeps_loaders=True)
-        return self._data, actions.Placed(placement, Route())
+        return _QuietJob(self._dispatcher, self.running, self._substituter, self._tracer, placement, self._data), ()
 
     def start_handler(self, node_id: str, state: Any, prompt_id: str) -> None:
         self.has_seen_progress = True
 
     async def run_node(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
-        if node == readiness_job.TARGET and self._adoption is not None:
+        if node == readiness_job.TARGET:
             self.received = inputs["latent"][0]["samples"]
-            self.running.fallback_reason = self._adoption.reason
+            self.running.fallback_reason = self.way.fallback_reason
         return await super().run_node(node, call, instance, inputs)
 
 

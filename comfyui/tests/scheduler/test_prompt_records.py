@@ -92,15 +92,16 @@ class Records(Script):
 
     def test_a_gpu_is_not_ready_while_its_child_starts_again(self):
         self.warm_up()
-        self.configure(uses_other_gpus=False)
-        self.wait(1)
-        self.wait(600)
-        self.assertEqual(len(self.state.pool), 0)
-        self.configure()
-        self.tick()
-        self.assertRegex(self.read_readiness(), "^waiting: Waiting for distorch's child process")
-        self.make_ready()
-        self.assertRegex(self.read_readiness(), "^ready")
+        for changes in ({"uses_other_gpus": False}, {"route": "here"}):
+            self.configure(**changes)
+            for seconds in (1, 600, 1):
+                self.wait(seconds)
+            self.assertEqual(len(self.state.pool), 0)
+            self.configure()
+            self.tick()
+            self.assertRegex(self.read_readiness(), "^waiting: Waiting for distorch's child process")
+            self.make_ready()
+            self.assertRegex(self.read_readiness(), "^ready")
 
     def test_last_prompt_has_the_reason_that_the_tab_gave(self):
         self.enqueue(self.prompts(1))

@@ -26,12 +26,12 @@ from .routes import MIN_SHARED_SPEEDUP, Cause, Engine, Option, Pin, Route, Sampl
 
 def is_automatic(state: State, item: Queued) -> bool:
     """Returns whether a prompt follows the menu. It does not if the switch is off, or if it says where it runs."""
-    return state.settings.uses_other_gpus and bool(item.plan.moves) and not item.run_on
+    return state.settings.uses_other_gpus and bool(item.plan.movable) and not item.run_on
 
 
 def find_subject(state: State, item: Queued) -> Subject | None:
     """Returns the estimates that a prompt's route needs, or None."""
-    if not is_automatic(state, item) or not item.plan.targets:
+    if not is_automatic(state, item) or not item.plan.can_move:
         return None
     plan = route_times.unshare(item.plan)
     if not state.household.others and state.origins.find_current(plan).key == HERE:
@@ -47,7 +47,7 @@ def find_route(state: State, item: Queued, waiting: int = 0, is_at_turn: bool = 
     """
     plan = item.plan
     if not is_automatic(state, item):
-        reason = "" if plan.moves else plan.obstacle or Reason.NO_LOADER()
+        reason = "" if plan.movable else str(plan.refusal or Reason.NO_LOADER())
         return Route(HERE, reason, is_required=bool(plan.remote_files)), Situation({HERE: Option()})
     situation = describe(state, item, waiting, is_at_turn)
     return routes.choose_route(situation), situation
@@ -64,7 +64,7 @@ def describe(state: State, item: Queued, waiting: int = 0, is_at_turn: bool = Fa
     need = _find_need(state, plan, estimates)
     by_place = _list_options(state, item, estimates, pin, bool(need), is_at_turn)
     if obstacle := filters.check_workflow(state, plan):
-        if not plan.targets:
+        if not plan.can_move:
             warning = obstacle if pin and pin.place != HERE else ""
         return Situation(by_place, obstacle=obstacle, warning=warning, samplers=samplers)
     if not is_automatic(state, item):

@@ -43,6 +43,8 @@ def stop_idle(state: State, tick: events.Tick) -> None:
             state.pool.stop(state.now, child, AWAY)
         elif not _could_serve(state, child):
             state.pool.stop(state.now, child, "it is idle, and its GPU is not in use")
+            if (identity := state.identities.get(child.gpu)) is not None:
+                state.proofs.revoke(identity)  # Its next test starts a child as soon as that GPU is in use again.
 
 
 def forget_agents_models(state: State) -> None:
