@@ -51,7 +51,9 @@ function listLayoutFaults(tab) {
   const wide = [...tab.querySelectorAll(":not(option)")].filter(isTooWide);
   if (tab.scrollWidth > tab.clientWidth) wide.push(tab);
   const faults = wide.map((each) => `is too wide: ${each.className} ${each.textContent.slice(0, 80)}`);
-  return tab.querySelector("img:not(.distorch-thumbnail > img), script") ? [...faults, "draws a text as markup"] : faults;
+  return tab.querySelector("img:not(.distorch-thumbnail > img), script")
+    ? [...faults, "draws a text as markup"]
+    : faults;
 }
 
 /** Runs in the page. It opens or closes everything that is folded. */

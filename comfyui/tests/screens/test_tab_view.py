@@ -176,7 +176,11 @@ class States(unittest.TestCase):
 
     def test_gain(self):
         for name, headline, text in (
-            ("ready", "2.1 times as fast as ComfyUI alone", "8 prompts took 74 s: 4 on this GPU, 3 on attic, 1 on loft."),
+            (
+                "ready",
+                "2.1 times as fast as ComfyUI alone",
+                "8 prompts took 74 s: 4 on this GPU, 3 on attic, 1 on loft.",
+            ),
             ("made-slower", "1.3 times as long as ComfyUI alone", "4 prompts took 61 s: 3 on this GPU, 1 on attic."),
             ("notices", "8 prompts took 74 s", "8 on this GPU. No comparison with ComfyUI alone."),
         ):

@@ -41,10 +41,17 @@ def stop_idle(state: State, tick: events.Tick) -> None:
             if child.loaded.files and state.latest is not None:
                 state.switch.request_warm_up(state.latest.plan, child.gpu)
             state.pool.stop(state.now, child, AWAY)
-        elif not _could_serve(state, child):
+        elif not _could_serve(state, child.gpu):
             state.pool.stop(state.now, child, "it is idle, and its GPU is not in use")
-            if (identity := state.identities.get(child.gpu)) is not None:
-                state.proofs.revoke(identity)  # Its next test starts a child as soon as that GPU is in use again.
+            state.unused_gpus.add(child.gpu)
+
+
+def retest_returned(state: State) -> None:
+    """Repeats the short test of a GPU that is in use again. That starts its child before a prompt needs it."""
+    for gpu in state.household.usable:
+        if gpu.name in state.unused_gpus and _could_serve(state, gpu.name):
+            state.unused_gpus.remove(gpu.name)
+            state.proofs.revoke(gpu.identity)
 
 
 def forget_agents_models(state: State) -> None:
@@ -53,8 +60,8 @@ def forget_agents_models(state: State) -> None:
         state.routing.loaded = {}
 
 
-def _could_serve(state: State, child: Child) -> bool:
-    is_listed = child.gpu in state.household.others
+def _could_serve(state: State, gpu: str) -> bool:
+    is_listed = gpu in state.household.others
     return is_listed and state.settings.uses_other_gpus and state.settings.route != options.THIS_GPU
 
 

@@ -137,6 +137,7 @@ def _count_children(state: State, tick: events.Tick) -> int:
 def _resize_pool(state: State, tick: events.Tick) -> None:
     """Starts at most one process, so that the next tick sees the memory that remains."""
     pool = state.pool
+    lifetimes.retest_returned(state)
     wanted = _count_children(state, tick)
     if not wanted or state.is_user_away and not pool.may_start():
         lifetimes.stop_idle(state, tick)
