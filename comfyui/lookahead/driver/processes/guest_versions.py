@@ -53,8 +53,10 @@ class GuestVersions:
             return False
         if not _needs_proof(job):
             return True
+        if job.purpose is Purpose.ROWS:  # The key of a shared sampling covers ComfyUI's version.
+            return False
         # The plan's key may be outdated, because a file may be new.
-        return job.purpose.has_results and version.has_proven(version_keys.make_key(job.own_plan), job.has_equal_gpu)
+        return version.has_proven(version_keys.make_key(job.own_plan), job.has_equal_gpu)
 
     def find_unproven(self, job: Job, differing: Differing, own: Sources, other: Sources) -> JobFailure | None:
         """Returns why a job's results are void, if it has run other code in a way that no repeat has."""
