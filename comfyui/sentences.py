@@ -5,7 +5,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+MAX_NAMED_GPUS = 3
+
 
 def capitalise(clause: str) -> str:
     """The product's name stays in lower case."""
     return clause if clause.startswith("distorch") else clause[:1].upper() + clause[1:]
+
+
+def join_gpus(gpus: Sequence[str]) -> str:
+    """Returns a text such as "den and attic", or the number of many GPUs. gpus must not be empty."""
+    names = " and ".join(filter(None, (", ".join(gpus[:-1]), gpus[-1])))
+    return names if len(gpus) <= MAX_NAMED_GPUS else f"{len(gpus)} GPUs"

@@ -8,21 +8,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from .. import cluster
+from ..sentences import join_gpus
 
 SAME_SPEED = 1.05  # a smaller ratio counts as no gain and no loss
 THIS_GPU = "this GPU"
-MAX_NAMED_GPUS = 3
-
-
-def name_gpus(gpus: Sequence[str]) -> str:
-    """Returns a text such as "den and attic", or the number of many GPUs. gpus must not be empty."""
-    names = " and ".join(filter(None, (", ".join(gpus[:-1]), gpus[-1])))
-    return names if len(gpus) <= MAX_NAMED_GPUS else f"{len(gpus)} GPUs"
 
 
 def describe_origin(gpus: Sequence[str], seconds: float) -> str:
     """Returns the sentence below a sampler, such as "Made on den and attic in 12 s". gpus must not be empty."""
-    return f"Made on {name_gpus(gpus)} in {cluster.seconds(seconds)}"
+    return f"Made on {join_gpus(gpus)} in {cluster.seconds(seconds)}"
 
 
 def describe_duration(seconds: float, alone_seconds: float | None) -> str:

@@ -9,9 +9,8 @@ import urllib.parse
 from collections.abc import Iterator
 
 from ..cluster import memory_size, seconds
-from ..gain import wording
 from ..lookahead.core.options import LIST_FILE
-from ..sentences import capitalise
+from ..sentences import capitalise, join_gpus
 from .gpu_rows import Content
 from .view import (
     RETRY_WORKFLOW,
@@ -100,7 +99,7 @@ def _list_past_prompts(content: Content) -> Iterator[PastPrompt]:
             unix_time=record["unix_time"],
             title=shorten(file["filename"], MAX_FILE_CHARACTERS) if record["has_succeeded"] else "Not finished",
             duration=seconds(record["work_seconds"]),
-            gpus=f"On {wording.name_gpus(list(map(shorten_name, record['gpus'])))}",
+            gpus=f"On {join_gpus(list(map(shorten_name, record['gpus'])))}",
             reason=write_sentence(record["reason"]),
             warning=write_sentence(record["warning"]),
             more_files=f"+{record['file_count'] - 1}" if record["file_count"] > 1 else "",

@@ -44,6 +44,11 @@ def list_samplings(state: State, running: Running) -> dict[str, Sampling]:
     return samplings
 
 
+def find_sampling(state: State, node: str) -> Sampling | None:
+    """Returns the part of the running prompt's record that describes one sampler."""
+    return list_samplings(state, state.running).get(node) if state.running else None
+
+
 def _describe_origin(state: State, running: Running, node: str, made: Origin) -> Sampling:
     has_run = node in running.origins
     cached_members = state.origins.cached_members.get(running.item.name_sampling(node), set())
@@ -87,7 +92,9 @@ def make_record(state: State, running: Running, event: events.PromptEnded) -> Re
     )
 
 
-def _list_gpus(running: Running, end: events.PromptEnded, samplings: dict[str, Sampling], place: str) -> tuple[str, ...]:
+def _list_gpus(
+    running: Running, end: events.PromptEnded, samplings: dict[str, Sampling], place: str
+) -> tuple[str, ...]:
     """Returns the GPUs of the samplings, and of a sampler that was stopped. place is the one of Record.gpu."""
     gpus = [gpu for sampling in samplings.values() for gpu in sampling.gpus]
     unfinished = running.item.plan.loaders.keys() - samplings.keys()

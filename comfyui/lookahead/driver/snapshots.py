@@ -28,7 +28,7 @@ from typing import Any
 
 from ...lru import LRU
 from ...prompts import graph
-from ..core import queued
+from ..core import events, queued, records
 from ..core.gpus import Household
 from ..core.options import Settings
 from ..core.placement import origins
@@ -80,6 +80,8 @@ REDUCED_FIELDS: Mapping[tuple[type, str], Callable[[Any], Any]] = {
     (queued.Held, "outputs"): lambda outputs: [],
     (queued.Held, "inputs"): lambda inputs: None if inputs is None else {},
     (queued.Held, "stamps"): lambda stamps: {},
+    (events.PromptEnded, "files"): lambda files: (),
+    (records.Record, "files"): lambda files: (),
     (origins.StoredOrigins, "salt"): _hide_salt,
     (origins.Origins, "_salt"): _hide_salt,
 }

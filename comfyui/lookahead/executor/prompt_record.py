@@ -11,8 +11,9 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from ... import late
-from ..core import events, queued
-from ..core.records import File
+from ...gain import wording
+from ..core import events, queued, recording
+from ..core.records import File, Sampling
 from ..driver.dispatcher import Dispatcher
 from ..view import route_view
 from .adapter import Execution
@@ -36,8 +37,15 @@ def show_sampling(dispatcher: Dispatcher, running: RunningPrompt, node: str, fal
     notices = list(dict.fromkeys(notice for report in timed.reports for notice in report.notices))
     if not timed.reports and fallback_reason:
         notices.append(f"computed with ComfyUI's own model: {fallback_reason}")
-    if sentence := dispatcher.query(lambda state: route_view.describe_sampling(state, node)):
+    if sentence := describe_sampling(dispatcher.query(lambda state: recording.find_sampling(state, node))):
         late.show("\n".join([*notices, sentence]))
+
+
+def describe_sampling(sampling: Sampling | None) -> str:
+    """Returns the sentence below a sampler, or "" if it has not sampled."""
+    if sampling is None or sampling.seconds is None:
+        return ""
+    return wording.describe_origin(sampling.gpus, sampling.seconds) + (", before its turn" if sampling.is_early else "")
 
 
 def end(dispatcher: Dispatcher, running: RunningPrompt, call: Execution, waiting_ids: Collection[str]) -> None:

@@ -15,7 +15,6 @@ import comfy.model_management
 import torch
 from comfy.patcher_extension import WrappersMP
 
-from ... import late
 from ...endpoint import state as endpoint_state
 from ...forwards.call_cache import Call
 from ...forwards.outcome import Outcome

@@ -1,14 +1,14 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Describes routes for the tab, for the line below a sampler, for ComfyUI's history and for saved images."""
+"""Describes routes for the tab, for ComfyUI's history and for saved images."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from ...gain import wording
 from ...prompts.plan import Mode, Plan
+from ...sentences import join_gpus
 from ..core import options, recording
 from ..core.placement import pins, routes, situations
 from ..core.placement.routes import Cause, Route, Timing
@@ -62,7 +62,7 @@ def _describe_next(state: State, item: Queued) -> dict[str, Any] | None:
         return None
     route, _ = situations.find_route(state, item)
     places = route.list_places()
-    name = wording.name_gpus(list(map(routes.name_place, places)))
+    name = join_gpus(list(map(routes.name_place, places)))
     waits = route.is_required and route.gpu and route.gpu not in state.household.others
     is_scheduled = places == (HERE,) and not route.reason and _has_taker(state, item)
     return {
@@ -134,14 +134,6 @@ def list_stamps(state: State) -> dict[str, str]:
         return {}
     found = recording.list_origins(state, running).items()
     return state.origins.list_stamps((running.item.name_sampling(node), origin) for node, origin in found)
-
-
-def describe_sampling(state: State, node: str) -> str:
-    """Returns the sentence below a sampler that has just ended, or "" if it has not sampled."""
-    sampling = recording.list_samplings(state, state.running).get(node) if state.running else None
-    if sampling is None or sampling.seconds is None:
-        return ""
-    return wording.describe_origin(sampling.gpus, sampling.seconds) + (", before its turn" if sampling.is_early else "")
 
 
 def describe_history(state: State, prompt_id: str) -> dict[str, Any]:

@@ -6,7 +6,7 @@
 import unittest
 
 import script
-from rig import NEW_SETUP, SWITCH_ON, THIS_PC, Rig
+from rig import NEW_SETUP, SWITCH_ON, Rig
 from rig.workflows import MODEL, STEPS, find_seed, make_prompt, make_sampler, node
 
 

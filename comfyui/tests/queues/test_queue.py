@@ -4,7 +4,7 @@
 """Use my other GPUs from end to end: queues go through the hooks and a confined worker. See rig/."""
 
 import script
-from rig import OTHER_PC, SWITCH_ON, THIS_PC, previews
+from rig import OTHER_PC, SWITCH_ON, previews
 from rig.comfyui import list_texts
 from rig.scene import MAX_ROUNDING, Scene, measure_error
 from rig.workflows import LORA, STEPS, add_second_sampler, find_seed, make_prompt, make_sampler, node

@@ -7,7 +7,7 @@ import re
 import urllib.error
 
 import script
-from rig import OTHER_PC, THIS_PC, WITHOUT_WORKERS
+from rig import OTHER_PC, WITHOUT_WORKERS
 from rig.scene import MAX_ROUNDING, Scene, measure_error
 from rig.workflows import LORA, STEPS, find_seed, make_prompt, make_sampler, node
 

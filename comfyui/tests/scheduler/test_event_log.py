@@ -27,6 +27,7 @@ from comfyui.lookahead.core import actions, events, scheduler
 from comfyui.lookahead.core.gpus import Household, Identity
 from comfyui.lookahead.core.placement.origins import StoredOrigins
 from comfyui.lookahead.core.queued import Held, Queued
+from comfyui.lookahead.core.records import File
 from comfyui.lookahead.core.retries.failures import Failure
 from comfyui.lookahead.core.timing.estimates import TOGETHER
 from comfyui.lookahead.driver import event_log
@@ -114,13 +115,14 @@ class Log(unittest.TestCase):
         self.begin(extra_data, text={**text, "_meta": {"title": "lemur"}}, model=model)
         held = Held([["ocelot"]], None, {"text": ["tapir"]}, {"/home/marmot/input.png": (1,)})
         self.log.step(1.0, events.OutputsHeld({"digest": held}))
+        self.log.step(1.0, events.PromptEnded(files=(File("ibex_00001_.png", "yak"),)))
         failure = Failure("job", "cannot encode a zebra", f"KeyError: {'5f' * 32}")
         self.log.step(1.0, events.JobEnded(1, failure))
         self.log.step(1.0, events.ChildExited(1, 1, ("zebra", r"C:\Users\marmot", "/home/marmot", "10.20.30.40:80")))
         self.tick(1)  # The state has them too.
         segments = save(self.log)
         text = json.dumps(segments)
-        animals = "zebra moon okapi walrus giraffe lemur ocelot tapir marmot".split()
+        animals = "zebra moon okapi walrus giraffe lemur ocelot tapir marmot ibex yak".split()
         for private in (*animals, "0123456789abcdef", "5f5f", "8f3a6c1e", "123456789012", "10.20.30", "Users"):
             self.assertNotIn(private, text)
         for public in ("attic", "RTX 4090", "CLIPTextEncode"):

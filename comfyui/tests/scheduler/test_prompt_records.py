@@ -5,10 +5,10 @@
 
 from scripted import SECOND_GPU, Script
 
-from comfyui.lookahead.core import events
+from comfyui.lookahead.core import events, recording
 from comfyui.lookahead.core.placement.routes import Engine
 from comfyui.lookahead.core.records import File
-from comfyui.lookahead.executor.prompt_record import list_files
+from comfyui.lookahead.executor.prompt_record import describe_sampling, list_files
 from comfyui.lookahead.view import route_view
 
 
@@ -57,7 +57,8 @@ class Records(Script):
         self.begin_next()
         self.post(events.SamplingEnded("sampler", "attic", Engine.COMFYUI))
         self.post(events.SamplerTimed("sampler", 4.0, ("attic",)))
-        self.assertEqual(route_view.describe_sampling(self.state, "sampler"), "Made on attic in 4 s, before its turn")
+        line = describe_sampling(recording.find_sampling(self.state, "sampler"))
+        self.assertEqual(line, "Made on attic in 4 s, before its turn")
         self.end(has_hits=True, files=(File("private.png"), File("b.png")), unix_time=1e9)
         record = self.read_tab()["records"][-1]
         shown = record["gpus"], record["file"]["filename"], record["file_count"], record["unix_time"]

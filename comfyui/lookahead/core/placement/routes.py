@@ -157,7 +157,7 @@ class Route:
         return "" if self.place == TOGETHER else self.place
 
     def list_places(self) -> tuple[str, ...]:
-        """Returns the GPUs that are expected to compute steps. It has TOGETHER if the coordinator's choice is unknown."""
+        """Returns the GPUs that are expected to compute steps. TOGETHER stands for an unknown group."""
         if self.prepared_gpu:
             return (self.prepared_gpu,)
         return (HERE, self.partner.gpu) if self.partner else self.members or (self.place,)

@@ -11,7 +11,6 @@ from ..placement import schedule
 from ..retries import failures
 from ..state import State
 from . import idle_jobs, jobs
-from .pool import Child
 from .worker import Stage, Trigger
 
 MIN_IDLE_SECONDS = 600.0  # A child stays this long after its last job, even if no further one is expected.
