@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Turns a clause, which the log shows as it is, into the start of a sentence for the tab."""
+"""Turns clauses, which the log shows as they are, and names into parts of sentences for the user."""
 
 from __future__ import annotations
 

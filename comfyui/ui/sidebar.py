@@ -174,6 +174,7 @@ def _describe_queue(queue: queues.Summary, machines: list[dict[str, Any]]) -> di
     shares = ", ".join(
         f"{name} sampled {round(count, 1):g} ({100 * count / total:.0f} %)" for name, count in counts.items()
     )
+    shares = capitalise(shares) if shares.startswith(wording.THIS_GPU) else shares
     return {
         "headline": f"{queue.prompts} prompts took {wording.describe_duration(queue.seconds, queue.alone_seconds)}",
         "detail": f"{shares}." + (f" No comparison: {queue.obstacle}." if queue.obstacle else ""),

@@ -72,7 +72,7 @@ class State:
         # These describe the GPUs.
         self.household = Household()
         self.identities: dict[str, Identity] = {}  # By GPU, as of the latest reading that had it.
-        self.unused_gpus: set[str] = set()  # Their children have ended, because no prompt could use them.
+        self.unused_gpus: set[str] = set()  # No prompt could use them at the latest tick.
         self.gpus_to_free: set[str] = set()  # They have been switched off, and may still hold models.
 
         # These describe the children and their jobs.

@@ -19,7 +19,6 @@ const USUAL_WIDTH = 300;
 const MAX_ROWS = 4; // These are ComfyUI's own GPU and three others.
 // These states add a question or several hundred characters to the first pixels.
 const TALL_STATES = ["pack-question", "long-texts"];
-const OPEN_STATES = ["notices", "long-texts", "job-failed", "past-prompts"]; // These also get a screenshot unfolded.
 const IMAGE = readFileSync(new URL("../../icon.png", import.meta.url));
 const OPENER = ".distorch-tab-button, [data-testid=distorch-tab-button]";
 const FIRST_PARTS = ".distorch-overview, .distorch-route, .distorch-gain";
@@ -268,7 +267,11 @@ try {
       await tab.root.evaluate(unfold, true);
       await tab.checkLayout(`${state.name}, unfolded,`);
       await tab.checkScreen(state);
-      if (OPEN_STATES.includes(state.name)) await tab.save(`${state.name}-open-${theme}`);
+      if (["notices", "long-texts", "job-failed"].includes(state.name)) await tab.save(`${state.name}-open-${theme}`);
+      if (state.name === "past-prompts") {
+        await tab.root.locator("[data-fold=records]").screenshot({ path: join(out, "past-prompts-list.png") });
+        await tab.root.evaluate((root) => root.scrollTo(0, 0));
+      }
       await tab.root.evaluate(unfold, false);
     }
   }

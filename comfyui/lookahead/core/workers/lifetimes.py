@@ -42,15 +42,17 @@ def stop_idle(state: State, tick: events.Tick) -> None:
             state.pool.stop(state.now, child, AWAY)
         elif not _could_serve(state, child.gpu):
             state.pool.stop(state.now, child, "it is idle, and its GPU is not in use")
-            state.unused_gpus.add(child.gpu)
 
 
 def retest_returned(state: State) -> None:
-    """Repeats the short test of a GPU that is in use again. That starts its child before a prompt needs it."""
-    for gpu in state.household.usable:
-        if gpu.name in state.unused_gpus and _could_serve(state, gpu.name):
-            state.unused_gpus.remove(gpu.name)
-            state.proofs.revoke(gpu.identity)
+    """Repeats the short test of a GPU that is in use again and has lost its child. That starts a new one."""
+    for gpu, identity in state.identities.items():
+        if not _could_serve(state, gpu):
+            state.unused_gpus.add(gpu)
+        elif gpu in state.unused_gpus:
+            state.unused_gpus.remove(gpu)
+            if state.pool.find_own(gpu) is None:
+                state.proofs.revoke(identity)
 
 
 def forget_agents_models(state: State) -> None:
