@@ -28,7 +28,8 @@ from comfyui.host import state as host_state
 from comfyui.host.json_file import JsonFile
 from comfyui.host.removal import Removal
 from comfyui.setup import data_dirs, guard, marker, pipe, program, routes, screens, supervisor
-from comfyui.setup.supervisor import USE_OTHER_PCS, Click, Supervisor
+from comfyui.setup.supervisor import Click, Supervisor
+from comfyui.setup.switch import USE_OTHER_PCS
 from comfyui.ui import sidebar
 
 HERE = pathlib.Path(__file__).resolve().parents[1]
