@@ -14,7 +14,7 @@ import torch
 from comfyui import connection
 from comfyui.gain import queues
 from comfyui.host import user_settings
-from comfyui.setup import program, readiness_screen, screens, supervisor, visibility
+from comfyui.setup import program, readiness_screen, screens, supervisor, switch, visibility
 from comfyui.setup.visibility import ASCEND, CUDA, HIP, ONEAPI
 from comfyui.ui import sidebar
 from installation import test_setup
@@ -44,7 +44,7 @@ class Offer(test_setup.Archive):
         self.assert_screen("new", "only this PC can connect")
         self.supervisor.step(supervisor.Click(screens.USE_GPUS))
         self.poll(test_setup.reply("new", screens.USE_GPUS), {screens.USE_GPUS: self.ready(pairings=1)})
-        self.assertTrue(connection.given() and user_settings.read()[supervisor.USE_OTHER_PCS])
+        self.assertTrue(connection.given() and user_settings.read()[switch.USE_OTHER_PCS])
         self.assertEqual((self.root / "visible").read_text(), "all")
         self.assertEqual(os.environ[CUDA], "1", "ComfyUI's child must stay on ComfyUI's GPU")
 
