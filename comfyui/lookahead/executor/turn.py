@@ -11,9 +11,7 @@ from typing import Any
 import comfy.model_management
 from comfy_execution import progress
 
-from ... import late
 from ...endpoint import state as endpoint_state
-from ...gain import wording
 from ...prompts import graph
 from ...prompts.plan import NO_JOB, Mode
 from ..calls.keys import Keys
@@ -21,7 +19,6 @@ from ..core import events
 from ..core.actions import Placement
 from ..core.placement import origins
 from ..core.queued import Inputs, Outputs
-from ..core.timing.forecast import HERE
 from ..driver.dispatcher import Dispatcher
 from ..driver.guard import logging_errors
 from ..outputs.tracer import Tracer
@@ -165,22 +162,10 @@ class Turn(progress.ProgressHandler):
         job = self._plan.find_job() or NO_JOB
         if job.has_unknown_work and self._stepped_node != sampler and not self.running.gpu:
             self._dispatcher.post(events.StepMade(sampler, 1, 1))  # It has no progress bar.
-        ended = self.way.describe_sampling(sampler)
-        self._dispatcher.post(ended)
+        self._dispatcher.post(self.way.describe_sampling(sampler))
         if self._plan.is_video and (note := self.running.times.describe_run(sampler).kernel_note):
             self._dispatcher.post(events.Noted(note))
         self._stamp_workflow()
-        if ended.place == HERE:
-            self._show_local_sampling(sampler)
-
-    def _show_local_sampling(self, sampler: str) -> None:
-        """Shows the sentence below a sampler that ComfyUI has computed. Other GPUs' samplings have shown their own."""
-        timed = self.running.times.nodes.get(sampler)
-        if timed is None or timed.shares:
-            return
-        reason = self.way.fallback_reason
-        warnings = [f"computed with ComfyUI's own model: {reason}"] if reason else []
-        late.show("\n".join([*warnings, wording.describe_origin([wording.THIS_GPU], timed.seconds)]))
 
     def _stamp_workflow(self) -> None:
         """Adds the ids of the samplers' GPUs to the workflow that ComfyUI writes into saved images, if it has one."""

@@ -103,6 +103,7 @@ class Reading(unittest.TestCase):
         self.assertEqual({estimate.obstacle for estimate in by_place.values()}, {""})
         self.assertAlmostEqual(by_place[HERE].seconds / by_place["attic"].seconds, 1, delta=0.25)
         self.assertAlmostEqual(by_place[HERE].seconds / by_place[TOGETHER].seconds, 1.75, delta=0.3)
+        self.assertEqual((by_place["attic"].members, by_place[TOGETHER].members), (("attic",), (HERE, "attic")))
         all_bytes = self.cluster.demo_bytes + self.cluster.vae_bytes
         self.assertAlmostEqual(by_place["attic"].load_seconds, all_bytes / DISK_RATE)
         self.check_copy(by_place["attic"], self.cluster.vae_bytes)
