@@ -1828,7 +1828,7 @@ export type PromptEstimate = {
   /** To copy the missing files, to the slowest node. */
   copy_seconds: number;
   /** The devices that compute the steps, as NODE/DEVICE. Only the estimates of agents have them. */
-  devices?: string[];
+  devices?: Array<string>;
   /** To read the files from disk, on the slowest node. */
   load_seconds: number;
   /** A clause on why the prompt does not fit. If it is present, the times are 0. */
