@@ -100,4 +100,3 @@ def _create_state(server: Any) -> None:
     checking_state.results = workflow_results.Results(server)
     checking_state.stores = store.Stores()
     lookahead_state.installation = installation.Installation()
-    lookahead_state.make_check_nodes = checks.make_check_nodes

@@ -3,7 +3,7 @@
 
 """Compares the results of other PCs with ComfyUI's own. docs/design/automatic-check.md describes the automatic check.
 
-capture keeps a forward on ComfyUI's execution thread, automatic schedules it, and repeat computes it in a child.
+lookahead has a worker repeat one of ComfyUI's prompts, and automatic judges the results.
 verdict and model_changes decide what a difference means. store owns the outcomes, and status shows them.
 built_in records the check that each child and guest makes by itself.
 This package builds on lookahead, which knows it only through the interfaces of installation.py.

@@ -1,190 +1,172 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The automatic check: a child repeats a kept forward on another GPU. lookahead's core chooses the moment."""
+"""Judges a worker's repeat of a prompt, and stores the outcome. lookahead's core chooses the moment of that check."""
 
 from __future__ import annotations
 
-import dataclasses
-import hashlib
 import logging
 import threading
 import time
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
 
-from ..lookahead.core import events
+from ..lookahead.calls import results as call_results
+from ..lookahead.calls.first_steps import Forward
 from ..lookahead.core.gpus import GPU, Household, Identity
+from ..lookahead.core.placement import pins
 from ..lookahead.core.queued import Queued
+from ..lookahead.core.retries.proofs import Reference, omit_numbers
 from ..lookahead.core.workers.job import Job
-from ..lookahead.driver.job_data.requests import Payloads
-from ..lookahead.protocol.messages import CheckResult, JobRequest, KernelFault
-from ..prompts import plan
-from . import model_changes, repeat, status, verdict
+from ..lookahead.driver.planning import files
+from ..lookahead.driver.processes import repeats
+from ..lookahead.driver.processes.repeats import OwnResult, Repeat
+from ..lookahead.outputs import replaced_code, results
+from ..lookahead.protocol.messages import KernelFault
+from ..lru import LRU
+from ..prompts import graph
+from . import model_changes, rounding, status, verdict
 from .built_in import BuiltInChecks
 from .group import GroupChecker
-from .references import ModelFile, Reference, identify_file
-from .store import Outcome, open_store
+from .model_changes import Histories, OwnModel
+from .references import describe_setup
+from .store import Outcome, StoredProofs, open_store
 from .verdict import Verdict
 
 log = logging.getLogger("distorch")
 
-FORWARD_ID, REPEAT_ID = "distorch.forward", "distorch.repeat"  # of the nodes that a check adds to a job
-DIRECT_SUFFIX = " direct"  # of a stored revision, because a direct child's check says nothing about the agent
 MAX_ATTEMPTS = 64  # that are remembered
+MAX_CAUSE_CHARACTERS = 200  # that another PC has sent
 
 
-class Attempt(NamedTuple):
-    """Identifies the checks that would have the same outcome."""
+class Workflow(NamedTuple):
+    """Identifies the prompts whose checks would have the same outcome on one GPU."""
 
-    gpu: Identity
-    file: ModelFile
-    setup: str  # See Reference.
+    model: str  # The name of its first diffusion model.
+    key: str  # A stored outcome holds for all prompts with this key.
+    setup: str  # An inconclusive check is repeated for other LoRAs, patches or guidance.
 
 
-@dataclasses.dataclass(eq=False)
-class Check:
-    """The subject of a check's job."""
+class Finding(NamedTuple):
+    """The comparison of one node."""
 
-    gpu: Identity
-    gpu_name: str
-    reference: Reference
-    other_cause: str = ""
-    is_equal: bool = False  # A child in ComfyUI's PC computes it with the same code, on the same model of GPU.
-    has_result: bool = False
+    error: float | None
+    limit: float
+    other_cause: str
 
     @property
-    def file(self) -> ModelFile:
-        return _name_stored(self.reference.file)
-
-    @property
-    def attempt(self) -> Attempt:
-        return Attempt(self.gpu, self.file, self.reference.setup)
-
-
-@dataclasses.dataclass(frozen=True)
-class _Kept:
-    """The forwards of one workflow. Its dictionaries are by the name of a model file, and are never changed."""
-
-    workflow: frozenset[str] = frozenset()  # Plan.files.
-    files: dict[str, ModelFile] = dataclasses.field(default_factory=dict)
-    references: dict[str, Reference] = dataclasses.field(default_factory=dict)
-    obstacles: dict[str, str] = dataclasses.field(default_factory=dict)  # Why a file has no reference.
+    def verdict(self) -> Verdict:
+        return verdict.judge(self.error, bool(self.other_cause), self.limit)
 
 
 class Checker:
-    """Implements lookahead's interface Checks.
-
-    Its fields are replaced instead of changed, so that any thread can read them, and the store, without a lock. Only
-    ComfyUI's execution thread replaces the kept forwards.
-    """
+    """Implements lookahead's interface Checks. Its fields are replaced instead of changed, unless they have a lock."""
 
     def __init__(self) -> None:
         self.group = GroupChecker()
+        self.proofs = StoredProofs()
+        self.histories = Histories()
         self._built_in = BuiltInChecks()
-        self._kept = _Kept()
+        self._latest: Workflow | None = None  # That of the latest prompt that ComfyUI has computed alone.
+        self._kept: tuple[Reference, Workflow] | None = None  # The core's reference.
         self._household = Household()
         self._with_workers: frozenset[Identity] = frozenset()  # Only these GPUs are checked.
-        self._attempts: dict[Attempt, str] = {}  # Why each has had no outcome.
-        self._attempts_lock = threading.Lock()  # For replacing them.
+        self._attempts: LRU[tuple[Identity, Workflow], str] = LRU(MAX_ATTEMPTS)  # Why each has had no outcome.
+        self._attempts_lock = threading.Lock()
 
-    # The following methods are for capture.py.
+    # The following methods are for ComfyUI's execution thread.
 
     def wants_group_reference(self, item: Queued, node: str) -> bool:
         return self.group.wants_reference(item, node, self._household)
 
-    def wants_reference(self, item: Queued, file: ModelFile, setup: str) -> bool:
-        """Notes that a sampler uses a file. A kept forward is replaced only if it may not give an outcome."""
-        kept = self._kept if item.plan.files == self._kept.workflow else _Kept(item.plan.files)
-        references = {name: each for name, each in kept.references.items() if name != file.name or each.file == file}
-        self._kept = dataclasses.replace(kept, files={**kept.files, file.name: file}, references=references)
-        gpus = [gpu.identity for gpu in self._household.gpus]
-        if gpus and not any(self._is_due(Attempt(gpu, _name_stored(file), setup)) for gpu in gpus):
+    def note_workflow(self, item: Queued) -> bool:
+        if not self._household.gpus or not item.plan.loaders or item.plan.find_job() is None:
             return False
-        reference = references.get(file.name)
-        if reference is None or reference.find_model() is None:
-            return True
-        has_failed = any(Attempt(gpu, _name_stored(file), reference.setup) in self._attempts for gpu in gpus)
-        return reference.setup != setup and (bool(reference.other_cause) or has_failed)
+        workflow = self._latest = _identify(item)
+        return any(self._is_due(gpu, workflow) for gpu in self._with_workers)
 
-    def keep(self, reference: Reference) -> None:
-        name = reference.file.name
-        references = {**self._kept.references, name: reference}
-        obstacles = {other: text for other, text in self._kept.obstacles.items() if other != name}
-        self._kept = dataclasses.replace(self._kept, references=references, obstacles=obstacles)
-
-    def decline(self, file: ModelFile, obstacle: str) -> None:
-        self._kept = dataclasses.replace(self._kept, obstacles={**self._kept.obstacles, file.name: obstacle})
+    def describe_model(self, patcher: Any, conditions: list[Any], options: dict[str, Any]) -> OwnModel:
+        return self.histories.describe(patcher, conditions, options)
 
     # The following methods are for the dispatcher.
 
     def reset(self) -> None:
-        self._kept = dataclasses.replace(self._kept, references={})
-        self._forget_attempts(lambda attempt: True)
+        self._forget_attempts(lambda gpu: True)
 
     def list_excluded(self, gpus: Sequence[GPU]) -> tuple[str, ...]:
         return tuple(gpu.name for gpu in gpus if open_store().is_excluded(gpu))
 
-    def list_due(
-        self, household: Household, files: frozenset[str], with_workers: Collection[str]
-    ) -> list[events.Check]:
-        """A GPU that has left gets new attempts. Another workflow's model would evict the latest one from a GPU."""
+    def list_unchecked(
+        self, household: Household, with_workers: Collection[str], reference: Reference | None
+    ) -> frozenset[str]:
+        """A GPU that has left gets new attempts."""
         self._household = household
         checked = [gpu for gpu in household.usable if gpu.name in with_workers]
         self._with_workers = frozenset(gpu.identity for gpu in checked)
         usable = {gpu.identity for gpu in household.usable}
-        self._forget_attempts(lambda attempt: attempt.gpu not in usable)
+        self._forget_attempts(lambda gpu: gpu not in usable)
+        if reference is None or not reference.nodes or not reference.item.plan.loaders:
+            self._kept = None
+            return frozenset()
+        self._kept = reference, (workflow := self._identify_reference(reference))
+        return frozenset(gpu.name for gpu in checked if self._is_due(gpu.identity, workflow))
+
+    def conclude(self, job: Job, repeat: Repeat, has_other_version: bool) -> tuple[str, ...]:
+        household = self._household
+        if (gpu := household.find(job.gpu)) is not None and job.reference is not None and job.plan.loaders:
+            try:
+                findings = self._compare(job, repeat, has_other_version)
+            except Exception:  # A worker's forward may have other shapes, and another PC may send any values.
+                log.debug("distorch: cannot compare the results of a check on %s", gpu.name, exc_info=True)
+                findings = []
+            self._record(job, gpu, self._identify_reference(job.reference), findings)
+        return self.list_excluded(household.gpus)
+
+    def _identify_reference(self, reference: Reference) -> Workflow:
         kept = self._kept
-        references = kept.references.values() if files == kept.workflow else ()
-        checks = (Check(gpu.identity, gpu.name, reference) for gpu in checked for reference in references)
-        return [events.Check(each.gpu_name, each.reference.item, each) for each in checks if self._is_due(each.attempt)]
+        return kept[1] if kept is not None and kept[0] is reference else _identify(reference.item)
 
-    def complete_request(self, job: Job, request: JobRequest) -> tuple[JobRequest, Payloads] | None:
-        check = _find_check(job.subject)
-        if not self._is_due(check.attempt):
-            return None
-        reference = check.reference
-        check.other_cause = _find_other_cause(reference)
-        check.is_equal = not job.is_guest and job.has_equal_gpu
-        digest = hashlib.sha256(reference.data).hexdigest()
-        inputs = {"model": list(reference.link), "forward": [FORWARD_ID, 0]}
-        added = {
-            FORWARD_ID: {"class_type": plan.INPUT_NODE, "inputs": {"digest": digest}},
-            REPEAT_ID: {"class_type": repeat.NODE, "inputs": inputs},
-        }
-        request["prompt"] = {**request["prompt"], **added}
-        request["targets"] = [REPEAT_ID]
-        request["sampled"] = [REPEAT_ID]
-        return request, {digest: reference.data}
+    def _compare(self, job: Job, repeat: Repeat, has_other_version: bool) -> list[Finding]:
+        if not job.tries_steps:  # A proof has found all results bit-identical, unless the code was ComfyUI's after all.
+            return [] if repeats.find_difference(job, repeat.nodes) else [Finding(0.0, 0.0, "")]
+        assert job.reference is not None
+        own = repeats.read_own(job)
+        cause = "its version of ComfyUI" if has_other_version else _find_other_cause(job, repeat)
+        replaced = next((label for label in own.code if label != replaced_code.FP16_LABEL), "")
+        pack_code = f"the node {self.histories.pack_node}" if self.histories.pack_node else replaced
+        findings = []
+        for node in sorted(job.reference.nodes & repeat.nodes.keys()):
+            expected, found = own.nodes[node], repeat.nodes[node]
+            if expected.first_steps is None:
+                error = verdict.measure_outputs(expected.outputs, found["outputs"])
+                is_random = bool(found["generators_after"])
+                other_cause = cause or pack_code or ("a random number" if is_random else "")
+                findings.append(Finding(error, rounding.MAX_LIMIT, other_cause))
+            else:
+                finding = _compare_forwards(expected, found["first_steps"], not job.is_guest and job.has_equal_gpu)
+                findings.append(finding._replace(other_cause=cause or finding.other_cause))
+        has_sampler = any(own.nodes[node].first_steps for node in job.reference.nodes & repeat.nodes.keys())
+        return findings if has_sampler or any(each.verdict is Verdict.FAILED for each in findings) else []
 
-    def conclude(self, subject: object, result: CheckResult) -> None:
-        check = _find_check(subject)
-        check.has_result = True
-        error = result["relative_error"]
-        other_cause = check.other_cause or result["other_cause"]
-        reference = check.reference
-        limit = verdict.find_limit(reference.blocks, reference.arithmetic, check.is_equal)
-        may_round_guidance = reference.has_rounded_guidance and not check.is_equal
-        if not other_cause and may_round_guidance and verdict.is_within_guidance_rounding(error):
-            other_cause = "the rounding of the guidance value"
-        judgement = verdict.judge(error, bool(other_cause), limit)
-        if judgement is Verdict.INCONCLUSIVE:
-            note = (
-                f"Its result {verdict.describe_error(error)}, but {other_cause} may be the cause. Look at its images."
-            )
-            self._note_attempt(check, note)
+    def _record(self, job: Job, gpu: GPU, workflow: Workflow, findings: list[Finding]) -> None:
+        if not findings:
+            self.note_failure(job, status.NOT_COMPARED)
             return
-        file = check.file
-        outcome = Outcome(
-            check.gpu, file.name, file.revision, "automatic", judgement is Verdict.PASSED, error, time.time()
-        )
+        order = (Verdict.PASSED, Verdict.INCONCLUSIVE, Verdict.FAILED)
+        worst = max(findings, key=lambda each: (order.index(each.verdict), each.error or 0.0))
+        if worst.verdict is Verdict.INCONCLUSIVE:
+            difference = verdict.describe_error(worst.error)
+            self.note_failure(job, f"Its result {difference}, but {worst.other_cause} may be the cause. {status.LOOK}")
+            return
+        has_passed = worst.verdict is Verdict.PASSED
+        outcome = Outcome(gpu.identity, workflow.model, workflow.key, "automatic", has_passed, worst.error, time.time())
         open_store().record(outcome)
-        if outcome.has_passed:
-            log.info("distorch: %s passed the automatic check: %s", check.gpu_name, status.describe_outcome(outcome))
+        text = status.describe_outcome(outcome)
+        if has_passed:
+            log.info("distorch: %s passed the automatic check: %s", gpu.name, text)
         else:
-            log.warning(
-                "distorch: %s is excluded (see the distorch tab): %s", check.gpu_name, status.describe_outcome(outcome)
-            )
+            log.warning("distorch: %s is excluded (see the distorch tab): %s", gpu.name, text)
+            self._built_in.log_images(gpu)
 
     def find_checked_code(self, gpu: str) -> str:
         listed = self._household.find(gpu)
@@ -197,10 +179,12 @@ class Checker:
             self._built_in.conclude(listed, code, fault)
         return () if fault is None else (*self.list_excluded(household.gpus), *(() if listed else (gpu,)))
 
-    def note_failure(self, subject: object, note: str) -> None:
-        check = _find_check(subject)
-        if not check.has_result:
-            self._note_attempt(check, note)
+    def note_failure(self, job: Job, note: str) -> None:
+        if (gpu := self._household.find(job.gpu)) is not None and job.reference is not None:
+            workflow = self._identify_reference(job.reference)
+            with self._attempts_lock:
+                self._attempts[gpu.identity, workflow] = note
+            log.info("distorch: %s stays unchecked for %s. %s", gpu.name, workflow.model, note)
 
     # The following methods are for the tab.
 
@@ -219,57 +203,90 @@ class Checker:
             else:
                 open_store().override(identity, action == status.USE)
         if action == status.AGAIN:
-            self._forget_attempts(lambda attempt: attempt.gpu == gpu.identity)
+            self._forget_attempts(lambda other: other == gpu.identity)
         return True
 
     def _describe_gpu(self, gpu: GPU) -> dict[str, Any]:
-        kept = self._kept
-        identified = map(_name_stored, kept.files.values())
-        unchecked_files = (file for file in identified if not _has_outcome(gpu.identity, file))
-        unchecked = {file.name: self._explain(kept, gpu.identity, file) for file in unchecked_files}
-        can_retry = any(attempt.gpu == gpu.identity and attempt.file.name in unchecked for attempt in self._attempts)
-        entry = status.describe_gpu(gpu.name, open_store().list_for_gpu(gpu), list(kept.files), unchecked, can_retry)
+        latest = self._latest
+        unchecked, note = {}, None
+        if latest is not None and not _has_outcome(gpu.identity, latest):
+            note = self._find_attempt(gpu.identity, latest)
+            unchecked[latest.model] = note or self._explain_wait(gpu.identity, latest)
+        models = [latest.model] if latest else []
+        entry = status.describe_gpu(gpu.name, open_store().list_for_gpu(gpu), models, unchecked, bool(note))
         return {**entry, "lines": [*entry["lines"], *self._built_in.describe_images(gpu)]}
 
-    def _explain(self, kept: _Kept, gpu: Identity, file: ModelFile) -> str:
+    def _explain_wait(self, gpu: Identity, workflow: Workflow) -> str:
         if gpu not in self._with_workers:
             return status.NEEDS_WORKER
-        if (reference := kept.references.get(file.name)) is not None:
-            return self._attempts.get(Attempt(gpu, file, reference.setup), status.WAITS_FOR_IDLE)
-        if file.name in kept.obstacles:
-            return f"It is not checked, because {kept.obstacles[file.name]}."
-        return status.WAITS_FOR_PROMPT
+        kept = self._kept
+        return status.WAITS_FOR_IDLE if kept is not None and kept[1].key == workflow.key else status.WAITS_FOR_PROMPT
 
-    def _is_due(self, attempt: Attempt) -> bool:
-        return attempt not in self._attempts and not _has_outcome(attempt.gpu, attempt.file)
+    def _is_due(self, gpu: Identity, workflow: Workflow) -> bool:
+        return self._find_attempt(gpu, workflow) is None and not _has_outcome(gpu, workflow)
 
-    def _note_attempt(self, check: Check, note: str) -> None:
+    def _find_attempt(self, gpu: Identity, workflow: Workflow) -> str | None:
         with self._attempts_lock:
-            self._attempts = dict([*self._attempts.items(), (check.attempt, note)][-MAX_ATTEMPTS:])
-        log.info("distorch: %s stays unchecked for %s. %s", check.gpu_name, check.reference.file.name, note)
+            return self._attempts.use((gpu, workflow))
 
-    def _forget_attempts(self, is_outdated: Callable[[Attempt], bool]) -> None:
+    def _forget_attempts(self, is_outdated: Callable[[Identity], bool]) -> None:
         with self._attempts_lock:
-            self._attempts = {attempt: note for attempt, note in self._attempts.items() if not is_outdated(attempt)}
+            self._attempts.remove_if(lambda attempt, _: is_outdated(attempt[0]))
 
 
-def _find_check(subject: object) -> Check:
-    assert isinstance(subject, Check)
-    return subject
+def _identify(item: Queued) -> Workflow:
+    """A plan has no version key if no guest could run it."""
+    plan = item.plan
+    key = omit_numbers(plan.version_key)
+    key = key or graph.digest([plan.structure, [files.identify(plan.prompt[node]) for node in sorted(plan.movable)]])
+    setup = graph.digest(sorted(describe_setup(item, sampler) for sampler in plan.loaders))
+    return Workflow(pins.name_model(plan) or "this workflow", key, setup)
 
 
-def _name_stored(file: ModelFile) -> ModelFile:
-    """Returns a file as the outcome of a worker's check names it."""
-    return file._replace(revision=file.revision + DIRECT_SUFFIX)
+def _has_outcome(gpu: Identity, workflow: Workflow) -> bool:
+    wanted = (gpu, workflow.model, workflow.key, "automatic")
+    return any(outcome.key == wanted for outcome in open_store().list_outcomes(gpu))
 
 
-def _has_outcome(gpu: Identity, file: ModelFile) -> bool:
-    return any(outcome.key == (gpu, *file, "automatic") for outcome in open_store().list_outcomes(gpu))
+def _find_other_cause(job: Job, repeat: Repeat) -> str:
+    """Returns what could explain a difference in any node, or ""."""
+    if repeats.has_changed_files(job):
+        return model_changes.CHANGED_FILE
+    labels = (results.find_difference(dict(repeats.read_own(job).code), code) for code in repeat.codes)
+    return next(filter(None, labels), "")[:MAX_CAUSE_CHARACTERS]
 
 
-def _find_other_cause(reference: Reference) -> str:
-    if identify_file(reference.file.name)[0] != reference.file:
-        return "a change of the file since ComfyUI loaded it"
-    if (model := reference.find_model()) is None:
+def _compare_forwards(own: OwnResult, steps: Any, is_equal: bool) -> Finding:
+    """steps are the worker's FirstSteps. With is_equal, it has ComfyUI's PC and ComfyUI's model of GPU."""
+    assert own.first_steps is not None and own.first_steps["forward"] is not None and isinstance(own.model, OwnModel)
+    expected, model = own.first_steps["forward"], own.model
+    found: Forward = steps["forward"]
+    if not all(verdict.is_measurable(expected["x"], each) for each in expected["denoised"]):
+        return Finding(None, 0.0, "an empty or infinite first step in ComfyUI")
+    error = verdict.measure_parts(expected["x"], expected["denoised"], found["denoised"], expected["shapes"])
+    limit = verdict.find_limit(model.blocks, model.arithmetic, is_equal)
+    if error is not None and error <= limit:
+        return Finding(error, limit, "")
+    cause = model.other_cause or _find_other_inputs(expected, found) or _find_other_code(model)
+    if not cause and model.has_rounded_guidance and not is_equal and verdict.is_within_guidance_rounding(error):
+        cause = "the rounding of the guidance value"
+    return Finding(error, limit, cause)
+
+
+def _find_other_inputs(own: Forward, other: Forward) -> str:
+    if own["model"] != other["model"]:
+        return "a LoRA or a model setting that changes between runs"
+    if cause := own["other_cause"] or str(other["other_cause"])[:MAX_CAUSE_CHARACTERS]:
+        return cause
+    if own["conditions"] != other["conditions"]:
+        return "a conditioning that changes between runs"
+    has_same_latent = call_results.is_close("noise", own["x"], other["x"])
+    has_same_sigma = call_results.is_close("sigmas", own["sigma"], other["sigma"])
+    return "" if has_same_latent and has_same_sigma else "a noise or a schedule that changes between runs"
+
+
+def _find_other_code(own: OwnModel) -> str:
+    model = own.find_model()
+    if model is None:
         return "a change of the model that ComfyUI has unloaded since"
-    return reference.other_cause or model_changes.find_replaced_code(model)
+    return model_changes.find_replaced_code(model)

@@ -48,6 +48,9 @@ class BuiltInChecks:
         outcome = Outcome(gpu.identity, fault["layer"], code, "built-in", False, fault["error"], time.time())
         open_store().record(outcome)
         log.warning("distorch: %s is excluded (see the distorch tab): %s", gpu.name, status.describe_outcome(outcome))
+        self.log_images(gpu)
+
+    def log_images(self, gpu: GPU) -> None:
         for line in self.describe_images(gpu):  # A report keeps the warnings, and a file's name may quote a prompt.
             log.info("distorch: %s: %s", gpu.name, line)
 

@@ -1,46 +1,36 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Keeps the first forward of a sampler that uses ComfyUI's own model. Only ComfyUI's execution thread uses it."""
+"""Follows ComfyUI's nodes, and keeps a video's first forward for group.py. Only the execution thread uses it."""
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import logging
-import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from comfy.patcher_extension import WrappersMP
 
 from ..host import values
+from ..lookahead.calls import model_setup
+from ..lookahead.calls.first_steps import MAX_LATENT_BYTES
 from ..lookahead.core.queued import Inputs, Outputs, Queued
-from ..lookahead.driver.planning import files
 from ..lookahead.executor.running import RunningPrompt
 from ..lookahead.protocol import payload
 from ..prompts import graph
-from ..prompts.plan import INPUT_NODE, NO_JOB, Mode
-from ..sampling import known_code
+from ..prompts.plan import INPUT_NODE, NO_JOB, Mode, NodeClass
 from . import model_changes, verdict
 from .automatic import Checker
-from .references import ModelFile, Reference, describe_setup, identify_file, list_model_links
-from .repeat import Forward, pack_condition
+from .references import Forward, Reference, describe_setup, list_model_links, pack_condition
 
 log = logging.getLogger("distorch")
 
 # These are the arguments of outer_sample.
 ARGUMENTS = ("noise", "latent_image", "sampler", "sigmas", "denoise_mask", "callback", "disable_pbar", "seed")
 UNUSED_ARGUMENTS = ("sampler", "callback", "disable_pbar")
-MAX_LATENT_BYTES = 32 << 20  # a kept forward has about five latents
-
-
-@dataclasses.dataclass
-class _History:
-    """The origin of one loaded model's weights."""
-
-    stamps: dict[str, tuple[int, ...]]  # of its files, when it was loaded
-    unknown_node: str = ""  # the class of the first node that may have changed them in place
 
 
 @contextlib.contextmanager
@@ -48,23 +38,15 @@ def _logging_errors() -> Iterator[None]:
     try:
         yield
     except Exception:
-        log.exception("distorch: cannot keep a forward for the automatic check; the prompt continues")
-
-
-def _list_models(sockets: Iterable[Any]) -> list[Any]:
-    """Returns the BaseModel of each MODEL. It reads no attribute, because another pack's object may compute one."""
-    members = (getattr(value, "__dict__", {}) for socket in sockets if isinstance(socket, list) for value in socket)
-    return [found["model"] for found in members if "patches_uuid" in found and "model" in found]
+        log.exception("distorch: cannot keep a forward for a check; the prompt continues")
 
 
 class Observer:
-    """Follows the models through all nodes, because ComfyUI's cache keeps a changed model for later prompts."""
+    """Implements lookahead's interface of that name."""
 
-    def __init__(self, checker: Checker, is_known_node: Callable[[str], bool]) -> None:
-        """is_known_node returns whether a node class has no side effects."""
-        self._is_known_node = is_known_node
+    def __init__(self, checker: Checker, classify: Callable[[str], NodeClass]) -> None:
+        self._classify = classify
         self._checker = checker
-        self._histories: weakref.WeakKeyDictionary[Any, _History] = weakref.WeakKeyDictionary()
 
     @contextlib.contextmanager
     def observing(self, running: RunningPrompt, cache: Any, node: str, inputs: Inputs) -> Iterator[None]:
@@ -73,7 +55,8 @@ class Observer:
         with contextlib.ExitStack() as stack:
             with _logging_errors():
                 if node in item.prompt:
-                    self._note_use(item.prompt[node]["class_type"], _list_models(inputs.values()))
+                    name = item.prompt[node]["class_type"]
+                    self._checker.histories.note_use(name, self._classify(name), inputs)
                 has_own_model = not running.gpu and not running.times.is_substituted
                 if item.plan.mode is Mode.OTHER_PCS and has_own_model and not item.run_on and node in item.plan.loaders:
                     for capture in self._prepare(item, cache, node):
@@ -81,70 +64,33 @@ class Observer:
             yield
 
     def note_outputs(self, inputs: Inputs, outputs: Outputs) -> None:
-        """Records the state of a new model's files. ComfyUI keeps the old weights if a file is replaced."""
         with _logging_errors():
-            for model in _list_models(outputs):
-                if model not in self._histories:
-                    given = {name: listed[0] for name, listed in inputs.items() if isinstance(listed, list) and listed}
-                    self._histories[model] = _History(files.stamp({"inputs": given}))
-
-    def _note_use(self, name: str, models: list[Any]) -> None:
-        """The LoRA loaders of other packs count as known, because a digest compares their patches."""
-        if models and "lora" not in name.lower() and not self._is_known_node(name):
-            for model in models:
-                history = self._histories.setdefault(model, _History({}))
-                history.unknown_node = history.unknown_node or name
+            self._checker.histories.note_outputs(inputs, outputs)
 
     def _prepare(self, item: Queued, cache: Any, sampler: str) -> list[_Capture]:
         """Returns a capture for each MODEL that a sampler may use."""
         plan, (loader, *further) = item.plan, item.plan.loaders[sampler]
         if loader not in plan.movable or not plan.movable[loader].name:  # Another node may compute the name.
             return []
-        move = plan.movable[loader]
-        setup = describe_setup(item, sampler)
-        file, stamps = identify_file(move.name)
-        is_for_gpus = self._checker.wants_reference(item, file, setup)
-        is_for_group = self._checker.wants_group_reference(item, sampler)
-        if not is_for_gpus and not is_for_group:
+        if not self._checker.wants_group_reference(item, sampler):
             return []
-
-        def keep(reference: Reference) -> None:
-            self._checker.keep(reference)
-            if is_for_group:
-                self._checker.group.keep(item, sampler, reference)
-
-        def decline(declined: ModelFile, obstacle: str) -> None:
-            self._checker.decline(declined, obstacle)
-            if is_for_group:
-                self._checker.group.decline(item, sampler, obstacle)
-
+        keep = functools.partial(self._checker.group.keep, item, sampler)
+        decline = functools.partial(self._checker.group.decline, item, sampler)
         if further:
-            decline(file, "the sampler uses several model files")
+            decline("the sampler uses several model files")
             return []
-        self._checker.decline(file, str(plan.refusal or "no step of this workflow's sampler could be kept yet"))
-        dropped = next((f"the loader's {setting}" for setting in move.dropped), "")
         captures: dict[int, _Capture] = {}
         for node, socket in list_model_links(item, sampler):
             entry = cache.get_local(node)
             if (
                 entry is not None
                 and _can_build((plan.find_job() or NO_JOB).child_prompt, node)
-                and len(models := _list_models([entry.outputs[socket]])) == 1
+                and len(model_changes.list_models([entry.outputs[socket]])) == 1
             ):
-                patcher, cause = entry.outputs[socket][0], self._find_change(models[0], stamps) or dropped
-                reference = Reference(file, setup, item, (node, socket), weakref.ref(models[0]), cause)
+                patcher = entry.outputs[socket][0]
+                reference = Reference(describe_setup(item, sampler), item, (node, socket))
                 captures.setdefault(id(patcher), _Capture(patcher, reference, keep, decline))
         return list(captures.values())
-
-    def _find_change(self, model: Any, stamps: dict[str, tuple[int, ...]]) -> str:
-        history = self._histories.get(model, _History({}))
-        if history.unknown_node:
-            return f"the node {history.unknown_node}"
-        return (
-            ""
-            if stamps and stamps.items() <= history.stamps.items()
-            else "a change of the file since ComfyUI loaded it"
-        )
 
 
 def _can_build(child_prompt: graph.Prompt, node: str) -> bool:
@@ -161,7 +107,7 @@ class _Capture:
         patcher: Any,
         reference: Reference,
         keep: Callable[[Reference], None],
-        decline: Callable[[ModelFile, str], None],
+        decline: Callable[[str], None],
     ) -> None:
         self._patcher, self._reference, self._keep, self._decline = patcher, reference, keep, decline
         self._sampling: tuple[Any, dict[str, Any]] | None = None  # its guider and arguments, until its first forward
@@ -177,7 +123,7 @@ class _Capture:
             WrappersMP.CALC_COND_BATCH: self._compute,
         }
         try:
-            with model_changes.wrapping(self._patcher, wrappers):
+            with model_setup.wrapping(self._patcher, wrappers):
                 yield
         finally:
             self._patcher = self._sampling = None  # a clone that the node has made keeps the wrappers
@@ -193,7 +139,7 @@ class _Capture:
         if sampling is not None:
             with _logging_errors():
                 if obstacle := self._copy(*sampling, args, outputs):
-                    self._decline(self._reference.file, obstacle)
+                    self._decline(obstacle)
         return outputs
 
     def _copy(self, guider: Any, arguments: dict[str, Any], call: tuple[Any, ...], outputs: list[Any]) -> str:
@@ -212,15 +158,7 @@ class _Capture:
         if not denoised or not all(verdict.is_measurable(x, output) for output in denoised):
             return "ComfyUI's own first step is empty or not finite"
         names = [known[id(listed)] if listed else None for listed in conds]
-        forward = Forward(data, conditions, names, x, sigma, denoised, model_changes.digest_data(patcher, sigma))
-        function = getattr(arguments["sampler"], "sampler_function", arguments["sampler"].sample)
-        cause = self._reference.other_cause or model_changes.find_patch(patcher, options)
-        cause = cause or ("" if known_code.is_known(function) else known_code.describe(function))
-        encoded, is_rounded = (
-            payload.encode([[vars(forward)]], "the first step"),
-            model_changes.has_rounded_guidance(model, conds),
-        )
+        encoded = payload.encode([[vars(Forward(data, conditions, names, x, sigma, denoised))]], "the first step")
         arithmetic, blocks = model_changes.describe_arithmetic(patcher, options), model_changes.count_blocks(model)
-        found = dataclasses.replace(self._reference, other_cause=cause, data=encoded, has_rounded_guidance=is_rounded)
-        self._keep(dataclasses.replace(found, arithmetic=arithmetic, blocks=blocks))
+        self._keep(dataclasses.replace(self._reference, data=encoded, arithmetic=arithmetic, blocks=blocks))
         return ""

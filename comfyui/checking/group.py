@@ -23,7 +23,7 @@ from ..lookahead.core.queued import Queued
 from ..lookahead.driver.planning.version_keys import read_input_types
 from ..lookahead.protocol import payload
 from ..prompts import graph
-from . import repeat, rounding, verdict
+from . import references, rounding, verdict
 from .references import ModelFile, Reference, describe_setup, identify_file, list_model_links
 from .store import Outcome, open_store
 
@@ -104,8 +104,8 @@ class GroupChecker:
         subject = uses[node].subject
         outcome = _find_outcome(household, subject)
         if outcome is None:
-            references = (self._find_reference(use) for use in uses.values() if use.subject == subject)
-            if (reference := next(filter(None, references), None)) is None:
+            kept = (self._find_reference(use) for use in uses.values() if use.subject == subject)
+            if (reference := next(filter(None, kept), None)) is None:
                 raise Mismatch(GroupDoubt(subject.file.name).reason)
             outcome = _compare(household, subject, reference, find_output(_find_link(item, reference)))
         if not outcome.has_passed:
@@ -131,7 +131,7 @@ def _find_link(item: Queued, reference: Reference) -> graph.Link:
 def _compare(household: Household, subject: Subject, reference: Reference, model: Any) -> Outcome:
     """Stores the outcome, unless only one GPU has computed a step. The next plan may have a group."""
     ((forward,),) = payload.decode(reference.data)
-    error, _ = repeat.repeat_forward(model, repeat.Forward(**forward))
+    error = references.repeat_forward(model, references.Forward(**forward))
     run = timing.describe_run()
     limit = rounding.find_limit(reference.blocks, reference.arithmetic, rounding.parse_class(run.numerics_class))
     has_passed = error is not None and error <= limit
@@ -149,7 +149,7 @@ def _list_uses(item: Queued, divides_videos: bool) -> dict[str, _Use]:
     uses = {}
     for sampler, loaders in plan.loaders.items():
         if replaced := sorted(loaders & plan.movable.keys()):
-            file, _ = identify_file(plan.movable[replaced[0]].name)
+            file = identify_file(plan.movable[replaced[0]].name)
             subject = Subject(file, _digest_kind(item, sampler, divides_videos))
             uses[sampler] = _Use(subject, describe_setup(item, sampler))
     return uses

@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from . import state as checking_state
@@ -33,11 +32,5 @@ def create_hooks(server: Any) -> Hooks:
 
     status.serve(server, act)
     workflow_routes.serve(server, dispatcher)
-    observer = Observer(checker, lambda name: dispatcher.find_catalog().classify(name).is_pure)
+    observer = Observer(checker, lambda name: dispatcher.find_catalog().classify(name))
     return Hooks(server, dispatcher, observer, functools.partial(CheckTurn, checking_state.results.publish))
-
-
-def make_check_nodes(report: Callable[[float | None, str], None]) -> dict[str, type]:
-    from . import repeat
-
-    return {repeat.NODE: repeat.make_node(report)}

@@ -1,95 +1,92 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Finds the changes of a MODEL that may differ between ComfyUI and a child.
-
-Each find function names one, or returns "".
-
-LoRAs and the noise schedule are data, so both processes compare a digest of them. Patches are code, and cannot be
-compared.
-"""
+"""Finds what could make one of ComfyUI's models give another result than a worker's, although both GPUs are right."""
 
 from __future__ import annotations
 
-import contextlib
-import hashlib
-from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+import dataclasses
+import weakref
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, NamedTuple
 
 import comfy.samplers
 import torch
 
-from ..host import speed
+from ..host import file_stamps, speed
+from ..lookahead.core.queued import Inputs, Outputs
+from ..lookahead.driver.planning import files
+from ..prompts.plan import NodeClass
 from ..sampling import known_code
 from .rounding import Arithmetic
 
-WRAPPER_KEY = "distorch-check"
-SAMPLED_VALUES = 16  # of each tensor of a LoRA
-MAX_STRENGTH = 2.0  # a stronger LoRA can make a model amplify rounding
 MIN_UNQUANTISED_BYTES = 1.5  # for each weight, on average
-NEUTRAL_OPTIONS = ("sample_sigmas", "wrappers")  # of transformer_options
+CHANGED_FILE = "a change of the file since ComfyUI loaded it"
 
 
-@contextlib.contextmanager
-def wrapping(patcher: Any, wrappers: Mapping[str, Callable[..., Any]]) -> Iterator[None]:
-    """Gives a MODEL an outermost wrapper of each kind. A clone would make ComfyUI load the model again."""
-    original = patcher.wrappers
-    patcher.wrappers = {
-        **original,
-        **{kind: {WRAPPER_KEY: [wrapper], **original.get(kind, {})} for kind, wrapper in wrappers.items()},
-    }
-    try:
-        yield
-    finally:
-        patcher.wrappers = original
+class OwnModel(NamedTuple):
+    """ComfyUI's diffusion model during a reference's first forward."""
+
+    find_model: Callable[[], Any]  # A weak reference to its BaseModel.
+    other_cause: str  # It names something other than the GPU that could explain a difference, or is empty.
+    has_rounded_guidance: bool
+    arithmetic: Arithmetic
+    blocks: int
 
 
-def digest_data(patcher: Any, sigma: torch.Tensor) -> str:
-    """Returns a digest of the weight patches and the noise schedule of a MODEL that is sampling."""
-    schedule = patcher.model.model_sampling
-    classes = [cls.__name__ for cls in type(schedule).__mro__]
-    numbers = [schedule.timestep(sigma), schedule.percent_to_sigma(0.5), getattr(schedule, "sigma_data", None)]
-    return hashlib.sha256(
-        repr([classes, _summarise(numbers), _summarise(sorted(patcher.patches.items()))]).encode()
-    ).hexdigest()
+@dataclasses.dataclass
+class _History:
+    """The origin of one loaded model's weights."""
+
+    stamps: dict[str, tuple[int, ...]]  # Of its files, when it was loaded.
+    unknown_node: str = ""  # The class of the first node that may have changed them in place.
 
 
-def _summarise(value: Any) -> Any:
-    if isinstance(value, torch.Tensor):
-        return tuple(value.shape), value.flatten()[:: max(1, value.numel() // SAMPLED_VALUES)].float().tolist()
-    if isinstance(value, (list, tuple)):
-        return list(map(_summarise, value))
-    if value is None or isinstance(value, (str, int, float)):
-        return value
-    return type(value).__name__, _summarise(getattr(value, "weights", None))
+class Histories:
+    """Follows the models through all nodes, because ComfyUI's cache keeps a changed model for later prompts.
+
+    Only ComfyUI's execution thread changes it.
+    """
+
+    def __init__(self) -> None:
+        self.pack_node = ""  # The first class of another pack that has run. It may have changed an encoder or a VAE.
+        self._histories: weakref.WeakKeyDictionary[Any, _History] = weakref.WeakKeyDictionary()
+
+    def note_use(self, name: str, kind: NodeClass, inputs: Inputs) -> None:
+        """The LoRA loaders of other packs count as known, because a digest compares their patches."""
+        if not kind.is_builtin:
+            self.pack_node = self.pack_node or name
+        if "lora" not in name.lower() and not kind.is_pure:
+            for model in list_models(inputs.values()):
+                history = self._histories.setdefault(model, _History({}))
+                history.unknown_node = history.unknown_node or name
+
+    def note_outputs(self, inputs: Inputs, outputs: Outputs) -> None:
+        """Records the state of a new model's files. ComfyUI keeps the old weights if a file is replaced."""
+        for model in list_models(outputs):
+            if model not in self._histories:
+                given = {name: listed[0] for name, listed in inputs.items() if isinstance(listed, list) and listed}
+                self._histories[model] = _History(files.stamp({"inputs": given}))
+
+    def describe(self, patcher: Any, conditions: list[Any], options: Mapping[str, Any]) -> OwnModel:
+        model = patcher.model
+        history = self._histories.get(model, _History({}))
+        if history.unknown_node:
+            cause = f"the node {history.unknown_node}"
+        else:
+            cause = "" if history.stamps and not file_stamps.find_changed(history.stamps) else CHANGED_FILE
+        is_rounded, arithmetic = has_rounded_guidance(model, conditions), describe_arithmetic(patcher, options)
+        return OwnModel(weakref.ref(model), cause, is_rounded, arithmetic, count_blocks(model))
 
 
-def find_patch(patcher: Any, options: Mapping[str, Any]) -> str:
-    """Searches a MODEL and the model options of its forward."""
-    inner = options.get("transformer_options") or {}
-    wrappers = (key for keyed in (inner.get("wrappers") or {}).values() for key, listed in keyed.items() if listed)
-    names = [
-        *(name for name in ("model_function_wrapper", "context_handler") if name in options),
-        *(name for name, value in inner.items() if name not in NEUTRAL_OPTIONS and not _is_empty(value)),
-        *(key for key in wrappers if key not in (WRAPPER_KEY, known_code.OWN_WRAPPER, known_code.SHARING_WRAPPER)),
-        *(name for name in patcher.object_patches if name != "model_sampling"),
-        *patcher.injections,
-        *patcher.weight_wrapper_patches,
-    ]
-    if names:
-        return f"a patch of the model ({names[0] or 'a wrapper'})"
-    is_strong = any(abs(patch[0]) > MAX_STRENGTH for listed in patcher.patches.values() for patch in listed)
-    return f"a LoRA with a strength above {MAX_STRENGTH:g}" if is_strong else ""
-
-
-def _is_empty(value: Any) -> bool:
-    if isinstance(value, dict):
-        return all(map(_is_empty, value.values()))
-    return value is None or isinstance(value, (list, tuple)) and not value
+def list_models(sockets: Iterable[Any]) -> list[Any]:
+    """Returns the BaseModel of each MODEL. It reads no attribute, because another pack's object may compute one."""
+    members = (getattr(value, "__dict__", {}) for socket in sockets if isinstance(socket, list) for value in socket)
+    return [found["model"] for found in members if "patches_uuid" in found and "model" in found]
 
 
 def has_rounded_guidance(model: Any, conds: list[Any]) -> bool:
-    """Searches a forward's conditions for a guidance value that a BaseModel embeds differently from the cluster's bf16.
+    """Searches a forward's conditions for a guidance value that a BaseModel embeds differently from a worker in bf16.
 
     Models embed 1000 times that value in sinusoids. 3.5 gives 3504 in bf16 and 3500 otherwise, which is another input.
     """

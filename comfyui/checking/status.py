@@ -19,6 +19,8 @@ LABELS = {USE: "Use it anyway", EXCLUDE: "Exclude it", AGAIN: "Check again"}
 WAITS_FOR_PROMPT = "It is checked after the next prompt that ComfyUI computes itself."
 WAITS_FOR_IDLE = "It is checked while ComfyUI and that GPU are idle."
 NEEDS_WORKER = "It is not checked automatically, because it runs no ComfyUI jobs."
+NOT_COMPARED = "It is not checked, because no step of this workflow's samplers can be compared."
+LOOK = "Look at its images."
 FIX = (
     "One of the two GPUs computes wrongly. "
     "If ComfyUI's own images are good, update the GPU driver and PyTorch on {name}."

@@ -1,15 +1,16 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Stores the outcomes of checks in one JSON file, and derives from them which PCs are excluded."""
+"""Stores the outcomes and the proofs of all checks in one JSON file, and derives which PCs are excluded."""
 
 from __future__ import annotations
 
 import dataclasses
 import functools
+import json
 import os
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Container, Mapping
 from typing import Any, Literal
 
 import folder_paths
@@ -20,6 +21,10 @@ from . import state as checking_state
 
 FILE = "distorch-checks.json"  # in ComfyUI's user directory
 MAX_OUTCOMES = 256
+MAX_PROOFS = 1024
+MAX_PROOF_BYTES = 1 << 20  # of all together
+
+Proof = tuple[str, str]  # See lookahead's StoredProofs.
 
 
 @dataclasses.dataclass(frozen=True)
@@ -52,14 +57,28 @@ class Store:
         self._file = JsonFile(path, "the checks of the GPUs")
         self._lock = threading.RLock()
         self._outcomes: list[Outcome] = []
-        self._stamp: tuple[int, int, int] | None = None  # of the file that was read last
+        self._proofs: list[Proof] = []  # the latest last
+        self._stamp: tuple[int, ...] | None = None  # of the file that was read last
 
     def list_outcomes(self, pc: Identity | None = None) -> list[Outcome]:
         """Returns the outcomes of one PC or of all, the oldest first."""
         with self._lock:
-            if (stamp := self._read_stamp()) != self._stamp:
-                self._stamp, self._outcomes = stamp, self._read() if stamp else []
+            self._refresh()
             return [outcome for outcome in self._outcomes if pc in (None, outcome.pc)]
+
+    def list_proofs(self) -> list[Proof]:
+        with self._lock:
+            self._refresh()
+            return self._proofs
+
+    def change_proofs(self, change: Callable[[list[Proof]], list[Proof]]) -> None:
+        """A full store evicts the oldest proofs."""
+        with self._lock:
+            proofs = change(self.list_proofs())[-MAX_PROOFS:]
+            while len(json.dumps(proofs)) > MAX_PROOF_BYTES:
+                proofs = proofs[1 + len(proofs) // 8 :]
+            self._proofs = proofs
+            self._write(self._outcomes)
 
     def list_for_gpu(self, gpu: GPU) -> list[Outcome]:
         """Also returns the failures of its whole PC, because earlier releases stored none for single GPUs."""
@@ -106,21 +125,42 @@ class Store:
             outdated = [o for o in own if o.model in failed or o.source == "built-in"]
             self._write([o for o in self.list_outcomes() if o not in outdated])
 
-    def _read_stamp(self) -> tuple[int, int, int] | None:
+    def _read_stamp(self) -> tuple[int, ...]:
         try:
             status = os.stat(self._file.path)
         except OSError:
-            return None
+            return ()
         return status.st_mtime_ns, status.st_size, status.st_ino
 
-    def _read(self) -> list[Outcome]:
-        found = self._file.read(lambda content: [_parse(entry) for entry in content["outcomes"]])
-        return self._outcomes if found is None else found
+    def _refresh(self) -> None:
+        """A damaged file leaves the known content as it is."""
+        if (stamp := self._read_stamp()) != self._stamp:
+            self._stamp = stamp
+            if (found := self._file.read(_parse_file)) is not None or not stamp:
+                self._outcomes, self._proofs = found or ([], [])
 
     def _write(self, outcomes: list[Outcome]) -> None:
         self._outcomes = outcomes
-        if self._file.write({"outcomes": [outcome.to_json() for outcome in outcomes]}):
+        if self._file.write({"outcomes": [outcome.to_json() for outcome in outcomes], "proofs": self._proofs}):
             self._stamp = self._read_stamp()
+
+
+class StoredProofs:
+    """Implements lookahead's interface of that name."""
+
+    def list_keys(self, pair: str) -> frozenset[str]:
+        return frozenset(key for known, key in open_store().list_proofs() if known == pair)
+
+    def add(self, pair: str, key: str) -> None:
+        open_store().change_proofs(lambda proofs: [*proofs, (pair, key)])
+
+    def remove(self, pairs: Container[str], keys: Container[str]) -> None:
+        open_store().change_proofs(lambda proofs: [(a, b) for a, b in proofs if a not in pairs or b not in keys])
+
+
+def _parse_file(content: Mapping[str, Any]) -> tuple[list[Outcome], list[Proof]]:
+    proofs = [(str(pair), str(key)) for pair, key in content.get("proofs", ())]
+    return [_parse(entry) for entry in content.get("outcomes", ())], proofs
 
 
 def _parse(entry: Mapping[str, Any]) -> Outcome:

@@ -7,13 +7,15 @@ from __future__ import annotations
 
 import enum
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from typing import Any
 
 import torch
 
 from . import rounding
 
 MAX_GUIDANCE_ERROR = 0.9  # Another rounding of the guidance value can explain it. An output of zeros has 1.
+MIN_OUTPUT_RMS = 0.1  # The error of a dark image counts relative to this value.
 
 
 class Verdict(enum.Enum):
@@ -50,6 +52,25 @@ def measure_parts(
                 return None
             errors.append(error)
     return max(errors) if errors else measure_error(x, expected, found)
+
+
+def measure_outputs(expected: Any, found: Any) -> float | None:
+    """Returns the largest relative L2 error among the tensors of a node's outputs, or None if one is not finite."""
+    errors = [0.0]
+    for wanted, got in zip(_list_tensors(expected), _list_tensors(found), strict=True):
+        reference = wanted.cpu().float()
+        if reference.isfinite().all() and reference.numel():
+            scale = max(float(reference.norm()), MIN_OUTPUT_RMS * math.sqrt(reference.numel()))
+            errors.append(float((got.cpu().float().view_as(reference) - reference).norm()) / scale)
+    return max(errors) if all(map(math.isfinite, errors)) else None
+
+
+def _list_tensors(value: Any) -> Iterator[torch.Tensor]:
+    if isinstance(value, torch.Tensor) and value.is_floating_point():
+        yield value
+    elif isinstance(value, dict | list | tuple):
+        for inner in value.values() if isinstance(value, dict) else value:
+            yield from _list_tensors(inner)
 
 
 def is_measurable(x: torch.Tensor, denoised: torch.Tensor) -> bool:

@@ -8,16 +8,15 @@ from __future__ import annotations
 import concurrent.futures
 import contextlib
 import hashlib
-import json
 import os
 import threading
 from collections.abc import Iterable
 
 import folder_paths
 
-from ..host import private_file
+from ..host.json_file import JsonFile
 
-CACHE_NAME = "distorch-model-digests.json"
+FILE = JsonFile("distorch-model-digests.json", "the digests of the model files", max_bytes=64 << 20)
 CHUNK_BYTES = 8 << 20
 
 
@@ -77,9 +76,8 @@ class DigestCache:
     def _load(self) -> dict[str, list]:
         """Returns the entries. The lock is held."""
         if self._entries is None:
-            self._entries = {}
-            with contextlib.suppress(OSError, ValueError, AttributeError), open(_find_cache(), "rb") as file:
-                self._entries = {path: row for path, row in json.load(file).items() if isinstance(row, list) and row}
+            rows = FILE.read(lambda content: dict(content["files"])) or {}
+            self._entries = {path: row for path, row in rows.items() if isinstance(row, list) and row}
         return self._entries
 
     def _start_reading(self, path: str) -> concurrent.futures.Future[None]:
@@ -98,13 +96,8 @@ class DigestCache:
             return
         with self._lock:
             self._entries = {**self._load(), path: entry}
-            with contextlib.suppress(OSError):  # The file is then read again after a restart.
-                private_file.write(_find_cache(), json.dumps(self._entries))
+            FILE.write({"files": self._entries})
             self._readers.pop(path).set_result(None)
-
-
-def _find_cache() -> str:
-    return os.path.join(folder_paths.get_user_directory(), CACHE_NAME)
 
 
 def _hash_file(path: str) -> str:

@@ -39,15 +39,23 @@ class JsonFile:
     def read(self, parse: Callable[[dict[str, Any]], T]) -> T | None:
         """Returns parse's result for the migrated content. It is None for a missing, damaged or later file."""
         try:
-            with open(self.path, "rb") as file:
-                content = json.loads(file.read(self.max_bytes))
-            return parse(migration.migrate(os.path.basename(self.name), content))
-        except FileNotFoundError:
-            pass
+            content = migration.merge(os.path.basename(self.name), self._load(), self._read_sibling)
+            return None if content is None else parse(content)
         except READ_ERRORS as error:
             text = "distorch: cannot read %s from %s (%r). Restore that file, or distorch replaces it"
             log.warning(text, self.subject, self.path, error)
         return None
+
+    def _load(self) -> dict[str, Any] | None:
+        try:
+            with open(self.path, "rb") as file:
+                return migration.migrate(os.path.basename(self.name), json.loads(file.read(self.max_bytes)))
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+
+    def _read_sibling(self, name: str, field: str) -> Any:
+        sibling = dataclasses.replace(self, name=os.path.join(os.path.dirname(self.path), name))
+        return sibling.read(lambda content: content[field])
 
     def write(self, fields: Mapping[str, Any]) -> bool:
         """Replaces the file atomically. Returns False if it keeps its old content."""

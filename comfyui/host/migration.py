@@ -5,12 +5,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 VERSION = 1  # Raise it, and add a step to migrate, if an earlier release would misread a file.
 # Up to 1a1024b5d, these files held only the value of one field.
-BARE_FIELDS = {"distorch-times.json": "seconds", "distorch-versions.json": "proofs"}
+BARE_FIELDS = {
+    "distorch-model-digests.json": "files",
+    "distorch-times.json": "seconds",
+    "distorch-versions.json": "proofs",
+}
+# By file: its field that had a file of its own, and the name of that file.
+MERGED_FILES = {"distorch-checks.json": ("proofs", "distorch-versions.json")}
 
 
 def migrate(name: str, content: Any) -> dict[str, Any]:
@@ -20,6 +26,14 @@ def migrate(name: str, content: Any) -> dict[str, Any]:
     if content["version"] != VERSION:
         raise ValueError(f"it has version {content['version']!r}, which needs a later node pack")
     return dict(content)
+
+
+def merge(name: str, content: dict[str, Any] | None, read: Callable[[str, str], Any]) -> dict[str, Any] | None:
+    """Adds a field from its former file. read returns a file's field. None stands for a missing file."""
+    field, former = MERGED_FILES.get(name, ("", ""))
+    if not field or field in (content or {}) or (found := read(former, field)) is None:
+        return content
+    return {**(content or {}), field: found}
 
 
 def migrate_settings(stored: Mapping[str, Any]) -> dict[str, Any]:

@@ -47,6 +47,10 @@ class Reason(enum.Enum):
         "its ComfyUI ({version}) differs from this PC's, and has yet to repeat an image of this workflow. "
         "It tries that while idle, after this GPU has made one"
     )
+    UNPROVEN_FUNCTION = (
+        "a node pack has replaced {function} on only one side, so its worker has yet to repeat an image of this "
+        "workflow. It tries that while idle, after this GPU has made one"
+    )
     SHARED_WITH_COMFYUI = "ComfyUI has models on {place}, so distorch's agent may not use that GPU"
     FAILED_DIRECT_JOBS = "{failure}"
     FAILED_JOBS = "{place} has failed repeatedly with this workflow"
@@ -175,7 +179,6 @@ class Reason(enum.Enum):
     CHECK_NOT_PREPARED = "The check cannot start: {error}"
     CHECK_FAILED = "The check did not finish: {error}"
     CHECK_OVERDUE = "The check did not finish: the GPU did not answer"
-    CHECK_WITHOUT_RESULT = "The check has ended without a result."
 
     # These are notes in the tab about the consequences of such failures.
     COMFYUI_COMPUTES_QUEUED = "ComfyUI computes a queued prompt itself, because {cause}"

@@ -153,13 +153,13 @@ FAULTS = {
     ),
     "false-ready": Fault(
         "core/workers/child_events.py",
-        "if job.has_sampled:\n            idle_jobs.accept_as_proof",
-        "if job.is_done:\n            idle_jobs.accept_as_proof",
+        "if job.has_sampled:\n            checks.accept_as_proof",
+        "if job.is_done:\n            checks.accept_as_proof",
         "test_readiness.Readiness.test_prompts_failed_job_is_no_proof",
     ),
     "leaked-prompt": Fault(
         "core/workers/pool.py",
-        "child.has_seen_prompt |= job.purpose is not Purpose.READINESS",
+        "child.has_seen_prompt |= not job.is_built_in",
         "pass",
         "test_report_history.History.test_it_has_no_text_of_a_prompt",
     ),

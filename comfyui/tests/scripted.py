@@ -104,7 +104,7 @@ class Script(unittest.TestCase):
     def carry_out(self, action):
         if isinstance(action, actions.PrepareJob):
             self.post(self.prepare(action))
-        elif isinstance(action, actions.SendJob) and action.job.purpose is Purpose.READINESS and self.PASSES_READINESS:
+        elif isinstance(action, actions.SendJob) and action.job.is_built_in and self.PASSES_READINESS:
             self.post(events.JobEnded(action.job.id))
         elif isinstance(action, actions.UnloadChild):
             self.unloading.add(action.child)

@@ -100,7 +100,6 @@ class Worker:
         self._executor = adapter.create_executor(self._server)
         nodes.NODE_CLASS_MAPPINGS[plan.INPUT_NODE] = stand_ins.make_input_node(lambda digest: self._inputs[digest])
         nodes.NODE_CLASS_MAPPINGS[plan.PRELOAD_NODE] = stand_ins.Preload
-        nodes.NODE_CLASS_MAPPINGS.update(lookahead_state.make_check_nodes(self._report_check))
         nodes.NODE_CLASS_MAPPINGS.update(readiness_job.NODE_CLASSES)
         if setup["owns_gpu"]:
             own_gpu.install()
@@ -279,11 +278,6 @@ class Worker:
 
     def report(self, message: messages.FromChild | messages.GuestReady, data: bytes = b"") -> None:
         self._sender.send(message, data)
-
-    def _report_check(self, relative_error: float | None, other_cause: str) -> None:
-        self.report(
-            {"type": "repeated", "id": self._job_id, "relative_error": relative_error, "other_cause": other_cause}
-        )
 
     def _read(self, inbox: Inbox, jobs: queue.SimpleQueue[Any]) -> None:
         inputs: dict[str, bytes] = {}

@@ -225,7 +225,7 @@ class DiscardJob(Action):
 class FailCheck(Action):
     """Notes that a check has ended without a result, so that it is not listed again."""
 
-    subject: object
+    job: Job
     note: str
 
 

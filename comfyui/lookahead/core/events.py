@@ -17,7 +17,7 @@ from .placement.origins import StoredOrigins
 from .placement.routes import Engine, GroupDoubt, Route
 from .queued import Held, Queued
 from .retries.failures import Failure
-from .retries.versions import GuestVersion
+from .retries.proofs import GuestVersion, Reference, Replacements
 from .timing.estimates import Estimates, Subject
 from .timing.times import StoredTimes
 from .workers.job import Job
@@ -86,12 +86,11 @@ class ChildStatus(NamedTuple):
     guest_messages: int | None = None  # It counts heartbeats too, and is None unless a guest has this child's job.
 
 
-class Check(NamedTuple):
-    """A forward of ComfyUI that a GPU has yet to repeat."""
+class Unchecked(NamedTuple):
+    """The GPUs that have no outcome for the workflow of a reference."""
 
-    gpu: str
-    item: Queued
-    subject: object
+    reference: Reference
+    gpus: frozenset[str]
 
 
 @dataclass(frozen=True)
@@ -99,11 +98,11 @@ class Tick(Event):
     """Has the core plan. It follows a reading of the queue."""
 
     children: Mapping[int, ChildStatus] = field(default_factory=dict)
-    checks: Sequence[Check] = ()
+    unchecked: Unchecked | None = None
     ram_shortage: str = ""  # A clause on why no further child fits into this PC's RAM.
     is_ram_low: bool = False  # ComfyUI is about to evict weights from RAM, or has done so.
     is_ram_exhausted: bool = False  # No child would fit even in the place of another one.
-    needs_readiness_job: bool = False  # The smoke test awaits one, so no prompt's job takes its place.
+    needs_built_in_check: bool = False  # The smoke test awaits one, so no prompt's job takes its place.
     has_cache: bool = True  # False if ComfyUI runs with --cache-none.
     starting_guests: Mapping[str, int] = field(default_factory=dict)  # The heartbeats of each one so far, by its GPU.
     group_doubts: Mapping[str, GroupDoubt | None] = field(default_factory=dict)  # By the Plan.shape of videos.
@@ -209,11 +208,15 @@ class GuestVersionRead(Event):
 
 
 @dataclass(frozen=True)
-class ReferenceMade(Event):
-    """ComfyUI has computed a prompt that a guest with another version can repeat. See versions.Reference."""
+class ReplacementsRead(Event):
+    gpu: str
+    replacements: Replacements | None  # It is None if its worker has replaced the same functions as ComfyUI.
+    proof: str = ""  # See Replacements.name_proof. It is set if that worker has passed a check.
 
-    item: Queued
-    results: object
+
+@dataclass(frozen=True)
+class ReferenceMade(Event):
+    reference: Reference
 
 
 @dataclass(frozen=True)
@@ -267,11 +270,6 @@ class ResultDiscarded(Event):
 
     job: int
     reason: str  # A clause.
-
-
-@dataclass(frozen=True)
-class CheckAnswered(Event):
-    job: int
 
 
 @dataclass(frozen=True)

@@ -62,7 +62,8 @@ def retry(state: State, event: events.RetryRequested) -> None:
     state.switch.forget_idle_warm_ups()
     state.notes.clear()
     state.proofs.revoke_all()
-    state.versions.of_guests.clear()
+    state.proofs.versions.clear()
+    state.proofs.replacements.clear()
     state.outbox.tick_soon()
 
 
@@ -122,7 +123,7 @@ def read_queue(state: State, event: events.QueueRead) -> None:
         suspended = [running.item for running in state.suspended.values()]
         needed = {digest for item in latest + suspended + planned + guesses for digest in item.plan.digests.values()}
         needed.update(state.latest.plan.sampler_digests if state.latest else ())  # A next prompt may add an upscaler.
-        if (reference := state.versions.reference) is not None:  # A guest with another version may repeat it.
+        if (reference := state.proofs.reference) is not None:  # A check may repeat it.
             needed.update(reference.item.plan.digests[node] for node in reference.item.plan.input_sockets)
         state.held = {digest: outputs for digest, outputs in state.held.items() if digest in needed}
     if not state.window and not state.running:

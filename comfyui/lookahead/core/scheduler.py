@@ -15,7 +15,7 @@ from .queued import Running
 from .retries import recovery
 from .state import State
 from .timing import route_learning
-from .workers import child_events, lifetimes, ownership, planning, version_jobs
+from .workers import checks, child_events, lifetimes, ownership, planning
 
 HANDLERS: dict[type[events.Event], Callable[[State, Any], None]] = {
     events.SettingsRead: queue_events.configure,
@@ -39,8 +39,9 @@ HANDLERS: dict[type[events.Event], Callable[[State, Any], None]] = {
     events.ChildUnloaded: ownership.confirm_release,
     events.GuestUnloaded: ownership.confirm_guests_release,
     events.GuestRefused: child_events.refuse_guests,
-    events.GuestVersionRead: version_jobs.note_version,
-    events.ReferenceMade: version_jobs.keep_reference,
+    events.GuestVersionRead: checks.note_version,
+    events.ReplacementsRead: checks.note_replacements,
+    events.ReferenceMade: checks.keep_reference,
     events.GuestClosed: child_events.note_closed_guest,
     events.JobPrepared: child_events.send_job,
     events.JobNotPrepared: child_events.refuse_job,
@@ -48,7 +49,6 @@ HANDLERS: dict[type[events.Event], Callable[[State, Any], None]] = {
     events.JobStepped: child_events.note_step,
     events.AnswerReceived: child_events.note_answer,
     events.ResultDiscarded: child_events.note_discarded_result,
-    events.CheckAnswered: child_events.note_check_result,
     events.JobComputed: child_events.note_computed,
     events.JobEnded: child_events.note_end,
     events.CacheEmptied: turn_events.empty_cache,

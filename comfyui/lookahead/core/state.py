@@ -27,7 +27,6 @@ from .records import Records
 from .retries import backoffs, failures
 from .retries.backoffs import Attempt, Backoffs, Scope
 from .retries.proofs import Proofs
-from .retries.versions import Versions
 from .timing.forecast import HERE, Forecast
 from .timing.pace import Loaded
 from .workers.job import Job, Purpose
@@ -80,7 +79,7 @@ class State:
         self.pool = Pool(self.outbox, self.backoffs, self.failures)
         self.job_ids = itertools.count(1)
         self.jobs: dict[str, Job] = {}  # Those for prompts, by Plan.key.
-        self.tests: list[Job] = []  # The running readiness jobs, checks and preloads.
+        self.tests: list[Job] = []  # The running checks and preloads.
         self.epoch = 0  # A child drops its cache when this changes.
         self.next_review = 0.0  # See choices.REVIEW_SECONDS.
         self.shortage = ""  # A clause on why no further child can start.
@@ -92,7 +91,6 @@ class State:
         self.origins = Origins()
         self.next_origins_save = 0.0
         self.proofs = Proofs()
-        self.versions = Versions()
         self.records = Records()
         self.notes = Notes(self.outbox)
         self.routing = Routing()

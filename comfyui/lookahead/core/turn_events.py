@@ -19,7 +19,7 @@ from .state import State
 from .timing import route_learning
 from .timing.forecast import HERE
 from .timing.pace import Change, Loaded, Pace
-from .workers import idle_jobs, jobs, ownership
+from .workers import checks, jobs, ownership
 from .workers.job import Job, Phase, Purpose
 
 
@@ -60,7 +60,7 @@ def begin(state: State, event: events.PromptBegan) -> None:
         state.forecast.review_speed(state.now, job.plan, job.gpu, job.pace)
     state.window = [other for other in state.window if other.prompt is not item.prompt]
     route_events.begin(state, state.running, event.route)
-    idle_jobs.cancel_unwanted(state)
+    checks.cancel_unwanted(state)
     ownership.begin_prompt(state, state.running)
     state.outbox.tick_soon()
 
@@ -88,7 +88,7 @@ def restart(state: State, running: Running, event: events.PromptRestarted) -> No
     state.own_models = Loaded()
     state.notes.report(Reason.RESTARTED_ELSEWHERE(place=name_place(event.route.place)))
     route_events.remember(state, state.running)
-    idle_jobs.cancel_unwanted(state)
+    checks.cancel_unwanted(state)
     ownership.begin_prompt(state, state.running)
     state.outbox.tick_soon()
 

@@ -5,17 +5,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Container, Sequence
 from typing import Any, Protocol
 
 from ...prompts.graph import Link
-from ..core.events import Check
 from ..core.gpus import GPU, Household
 from ..core.placement.routes import GroupDoubt
 from ..core.queued import Queued
+from ..core.retries.proofs import Reference
 from ..core.workers.job import Job
-from ..protocol.messages import CheckResult, JobRequest, KernelFault
-from .job_data.requests import Payloads
+from ..protocol.messages import KernelFault
+from .processes.repeats import Repeat
 
 
 class GroupChecks(Protocol):
@@ -34,25 +34,45 @@ class GroupChecks(Protocol):
     def forget_failures(self) -> None: ...
 
 
+class StoredProofs(Protocol):
+    """What has been proven about versions of ComfyUI: by guests that have another one, and by the smoke test.
+
+    A pair identifies the sources of two ComfyUIs, and a key is a Plan.version_key or lists proven or refused lines.
+    For the smoke test, they identify ComfyUI's executor with its adapter, and a step.
+    """
+
+    def list_keys(self, pair: str) -> frozenset[str]: ...
+
+    def add(self, pair: str, key: str) -> None: ...
+
+    def remove(self, pairs: Container[str], keys: Container[str]) -> None: ...
+
+
 class Checks(Protocol):
     """Any thread may call these methods. None is called under the dispatcher's lock."""
 
     @property
     def group(self) -> GroupChecks: ...
 
+    @property
+    def proofs(self) -> StoredProofs: ...
+
     def list_excluded(self, gpus: Sequence[GPU]) -> tuple[str, ...]:
         """Returns the names of the GPUs that have failed a check."""
 
-    def list_due(self, household: Household, files: frozenset[str], with_workers: Collection[str]) -> list[Check]:
-        """Returns the checks that are still to be made. files is Plan.files of the latest prompt.
+    def note_workflow(self, item: Queued) -> bool:
+        """Is called before ComfyUI computes a prompt alone. Returns whether a GPU is due for a spot check of it."""
 
-        with_workers has the names of the GPUs that can have a worker. Only those are checked.
-        """
+    def describe_model(self, patcher: Any, conditions: list[Any], options: dict[str, Any]) -> object:
+        """Returns what conclude must know about ComfyUI's MODEL. It is called during a reference's first forward."""
 
-    def complete_request(self, job: Job, request: JobRequest) -> tuple[JobRequest, Payloads] | None:
-        """Turns the request of a check's workflow into that of the check. Returns None if it is no longer due."""
+    def list_unchecked(
+        self, household: Household, with_workers: Collection[str], reference: Reference | None
+    ) -> frozenset[str]:
+        """Returns the GPUs that are due for a spot check. with_workers has the GPUs that can have a worker."""
 
-    def conclude(self, subject: object, result: CheckResult) -> None: ...
+    def conclude(self, job: Job, repeat: Repeat, has_other_version: bool) -> tuple[str, ...]:
+        """Records the outcome of a repeat. Returns the names of all excluded GPUs."""
 
     def find_checked_code(self, gpu: str) -> str:
         """Returns KernelsChecked.code of a GPU's stored pass of the built-in check, or ""."""
@@ -60,8 +80,8 @@ class Checks(Protocol):
     def conclude_built_in(self, gpu: str, code: str, fault: KernelFault | None) -> tuple[str, ...]:
         """Records an outcome of the built-in check. After a fault, it returns the names of all excluded GPUs."""
 
-    def note_failure(self, subject: object, note: str) -> None:
-        """Keeps a check from being listed again. It does nothing if that check has had a result."""
+    def note_failure(self, job: Job, note: str) -> None:
+        """Keeps a check from being listed again."""
 
     def describe(self, household: Household, is_switch_on: bool) -> list[dict[str, Any]]:
         """Returns the tab's entry for each GPU."""

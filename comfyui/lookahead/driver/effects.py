@@ -19,8 +19,8 @@ from ..core import actions, events
 from ..core.gpus import GPU
 from ..core.timing.estimates import Estimates
 from ..core.timing.pace import Change
-from ..core.workers.job import Job, Purpose
-from . import stored_origins, stored_proofs, stored_times
+from ..core.workers.job import Job
+from . import stored_origins, stored_times
 from .checks import Checks
 from .hardware import estimates, memory
 from .hardware.gpus import Usage
@@ -50,13 +50,12 @@ class Effects:
     ) -> None:
         """read_gpus asks the cluster. queue is ComfyUI's PromptQueue."""
         self.jobs: dict[int, JobData] = {}  # By id. Only the thread of the actions changes it.
-        # It gets each new readiness job, and returns whether it takes over the job's results.
+        # It gets each new check with the built-in prompt, and returns whether it takes over the job's results.
         self.accompany_readiness: Callable[[JobData], bool] = lambda _: False
-        self.needs_readiness_job = False  # See events.Tick.
+        self.needs_built_in_check = False  # See events.Tick.
         self.budget = memory.Budget()
         self.children = Children(post, self.jobs, self.budget, checks)
-        self.proofs = stored_proofs.Store()
-        self.guests = Guests(post, self.children, read_gpus, self.proofs)
+        self.guests = Guests(post, self.children, read_gpus, checks.proofs)
         self.preparer = Preparer(checks, read_gpus)
         self._post = post
         self._find_catalog = find_catalog
@@ -154,7 +153,7 @@ class Effects:
         elif isinstance(action, actions.SaveOrigins):
             self._cleanup.submit(functools.partial(stored_origins.write, action.origins))
         elif isinstance(action, actions.FailCheck):  # The next job's preparation must come after it.
-            self._requests.submit(functools.partial(self._checks.note_failure, action.subject, action.note))
+            self._requests.submit(functools.partial(self._checks.note_failure, action.job, action.note))
         else:
             raise TypeError(f"the driver cannot carry out {action!r}")
 
@@ -172,7 +171,7 @@ class Effects:
         log.debug("distorch: job %d (%s) starts on %s, because %s", job.id, job.purpose.name, job.gpu, job.reason)
         data = JobData(job)
         self.jobs[job.id] = data
-        data.is_lent = job.purpose is Purpose.READINESS and self.accompany_readiness(data)
+        data.is_lent = job.is_built_in and self.accompany_readiness(data)
 
         def prepare() -> None:
             if not job.is_done:

@@ -128,18 +128,19 @@ class Poller:
     def _make_tick(self, household: Household) -> events.Tick:
         dispatcher = self._dispatcher
         may_need_child = dispatcher.query(lambda state: state.may_need_child)
-        files = dispatcher.query(lambda state: state.latest.plan.files if state.latest else frozenset())
+        reference = dispatcher.query(lambda state: state.proofs.reference)
         allows_jobs = dispatcher.query(lambda state: state.settings.allows_direct_jobs)
         with_workers = [gpu.name for gpu in household.usable if gpu.takes_direct_jobs and allows_jobs]
+        unchecked = dispatcher.checks.list_unchecked(household, with_workers, reference)
         has_direct_child = dispatcher.query(lambda state: bool(state.pool.list_direct()))
         needs_ram = may_need_child or has_direct_child
         return events.Tick(
             children=dispatcher.effects.read_statuses(),
-            checks=dispatcher.checks.list_due(household, files, with_workers),
+            unchecked=events.Unchecked(reference, unchecked) if reference else None,
             ram_shortage=dispatcher.effects.budget.find_ram_shortage() if may_need_child else "",
             is_ram_low=has_direct_child and weight_copies.measure_spare_ram() < 0,
             is_ram_exhausted=needs_ram and memory.measure_available_ram() < memory.SPARE_RAM_BYTES,
-            needs_readiness_job=dispatcher.effects.needs_readiness_job,
+            needs_built_in_check=dispatcher.effects.needs_built_in_check,
             has_cache=settings.has_cache(),
             starting_guests=dispatcher.effects.guests.count_start_messages(),
             group_doubts=dispatcher.judge_videos(*dispatcher.query(lambda state: (state.latest, state.preview))),
@@ -147,7 +148,7 @@ class Poller:
 
 
 def _list_users_entries(entries: Iterable[Any]) -> list[Any]:
-    """Omits the smoke test's prompts, for which the core would cancel the readiness jobs of other GPUs."""
+    """Omits the smoke test's prompts, for which the core would cancel the checks of other GPUs."""
     return [entry for entry in entries if not str(entry[1]).startswith(readiness_job.TEST_PREFIX)]
 
 

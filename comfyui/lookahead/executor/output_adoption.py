@@ -22,7 +22,7 @@ from ..core.queued import Inputs, Outputs
 from ..driver.dispatcher import Dispatcher
 from ..driver.job_data.preparation import JobData
 from ..driver.planning import files
-from ..outputs import absent, description, lineage, pack_files, results, shown, tracer
+from ..outputs import absent, description, lineage, pack_files, replaced_code, results, shown, tracer
 from ..variables import labels, model_caches, usage
 from . import local
 from .job_reader import Difference, JobReader, Miss
@@ -182,9 +182,18 @@ class OutputAdoption(JobReader):
             self._compare_code(of_child)
 
     def _compare_code(self, of_child: results.Conditions) -> None:
-        """Compares the functions that node packs have replaced in the two processes."""
-        if label := results.find_difference(self._tracer.code.describe(), of_child["code"]):
-            raise Difference(f"{label}, which differs between ComfyUI and the child process", has_other_data=True)
+        """Accepts other replaced functions only from a worker that has repeated this workflow with them."""
+        job, own = self._job, self._tracer.code.describe()
+        if not (label := results.find_difference(own, of_child["code"])):
+            return
+        cause = f"{label}, which differs between ComfyUI and the child process"
+        found = replaced_code.compare(own, of_child["code"])
+        if found is None or not found.name_proof(job.plan, job.worker_kind):
+            raise Difference(cause, has_other_data=True)
+        if self._dispatcher.query(lambda state: state.proofs.covers(job.gpu, job.worker_kind, job.plan, found)):
+            return
+        self._dispatcher.post(events.ReplacementsRead(job.gpu, found))
+        raise Miss(f"its job cannot be used, because of {cause}")
 
     def _compare_variables(self, node: str, instance: Any, used: usage.Usage) -> None:
         """A change is no Difference, because the child keeps its models. It may only have filled a cache."""

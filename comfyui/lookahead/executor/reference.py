@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Keeps ComfyUI's own results of a prompt, so that a guest with another version can prove itself by repeating it."""
+"""Keeps ComfyUI's own results of a prompt, so that a check can compare a worker's repeat with them."""
 
 from __future__ import annotations
 
@@ -9,45 +9,98 @@ from collections.abc import Callable, Set
 from typing import TYPE_CHECKING, Any
 
 from ...forwards.call_cache import Call
-from ...prompts.plan import WorkerKind
+from ...host import values
+from ...prompts import graph
+from ...prompts.plan import JobPlan
 from ..calls import first_steps, keys
 from ..core import events
 from ..core.queued import Outputs, Queued
-from ..core.workers import version_jobs
-from ..driver.processes import version_repeats
+from ..core.retries.proofs import Reference
+from ..core.state import State
+from ..core.workers import checks
+from ..driver.job_data import answers
+from ..driver.planning import files
+from ..driver.processes import repeats
+from ..driver.processes.repeats import OwnResult
+from ..outputs.replaced_code import ReplacedCode
 
 if TYPE_CHECKING:
     from ..driver.dispatcher import Dispatcher
 
+MAX_SPOT_CHECK_BYTES = 256 << 20  # Of a reference. A complete one may be as large as the results of a job.
+# A spot check compares these besides the samplers. Other nodes may turn rounding into any difference.
+CODERS = ("CLIPTextEncode", "VAEDecode", "VAEDecodeTiled")
+
 
 class ReferenceRecorder:
-    """It follows one prompt that ComfyUI computes alone."""
+    """It follows one prompt that ComfyUI computes alone. It copies only the first steps, and shares the outputs."""
 
-    def __init__(self, dispatcher: Dispatcher, item: Queued) -> None:
+    def __init__(self, dispatcher: Dispatcher, item: Queued, code: ReplacedCode, is_complete: bool) -> None:
         self._dispatcher = dispatcher
         self._item = item
-        self._first_steps: dict[str, first_steps.FirstSteps] = {}  # By node.
+        self._code = code
+        self._is_complete = is_complete
+        self._free_bytes = answers.MAX_BYTES if is_complete else MAX_SPOT_CHECK_BYTES
+        self._samplings: dict[str, OwnResult] = {}  # By node: its first sampling, whose value stands for the outputs.
 
     @classmethod
-    def begin(cls, dispatcher: Dispatcher, item: Queued) -> ReferenceRecorder | None:
-        """Returns None if no guest needs this prompt."""
-        is_wanted = dispatcher.query(lambda state: version_jobs.wants_reference(state, item.plan))
-        return cls(dispatcher, item) if is_wanted else None
+    def begin(cls, dispatcher: Dispatcher, item: Queued, code: ReplacedCode) -> ReferenceRecorder | None:
+        """Returns None if no worker needs this prompt."""
+
+        def read(state: State) -> tuple[bool, bool]:
+            needs_proof = checks.needs_proof(state, item.plan)
+            has_reference = checks.has_reference(state, item.plan, needs_proof)
+            return needs_proof, bool(checks.list_gpus(state)) and not has_reference
+
+        needs_proof, is_wanted = dispatcher.query(read)
+        is_unchecked = dispatcher.checks.note_workflow(item)
+        return cls(dispatcher, item, code, needs_proof) if is_wanted and (needs_proof or is_unchecked) else None
 
     def handle(self, node: str, call: Call) -> Any:
-        if call.method != keys.SAMPLING or node in self._first_steps:
+        if call.method != keys.SAMPLING or node in self._samplings or self._free_bytes <= 0:
             return call.run()
-        value, self._first_steps[node] = first_steps.record(call)
+        models = []
+
+        def describe_model(patcher: Any, conditions: list[Any], options: dict[str, Any]) -> None:
+            models.append(self._dispatcher.checks.describe_model(patcher, conditions, options))
+
+        value, steps = first_steps.record(call, self._is_complete, describe_model)
+        if values.is_data([steps, value]) and self._reserve([steps, value] if self._is_complete else steps):
+            kept = [[part.to("cpu", copy=True) for part in keys.list_parts(value)]] if self._is_complete else []
+            self._samplings[node] = OwnResult([*kept], steps, next(iter(models), None))
         return value
 
     def finish(self, computed: Set[str], find_outputs: Callable[[str], Outputs | None]) -> None:
         """Offers the results if all samplers are among computed, the nodes that have run in this prompt."""
-        planned = self._item.plan.find_job(WorkerKind.CONSENTING)
+        plan = self._item.plan
+        planned = plan.find_job()
         if planned is None or not planned.samplers <= computed:
             return
-        results = {
-            node: version_repeats.describe_own(outputs, self._first_steps.get(node))
-            for node in planned.adoptable
-            if (outputs := find_outputs(node)) is not None
-        }
-        self._dispatcher.post(events.ReferenceMade(self._item, results))
+        adoptable = {node for job in plan.jobs.values() if isinstance(job, JobPlan) for node in job.adoptable}
+        results = {}
+        for node in filter(adoptable.__contains__, plan.prompt):
+            if (outputs := find_outputs(node)) is not None:
+                data = [listed if values.is_data(listed) else None for listed in outputs]
+                kept = data if self._reserve(data) else [None] * len(data)
+                results[node] = repeats.describe_own(kept, self._samplings.get(node))
+        nodes = frozenset(node for node in results if self._can_compare(node, results))
+        if self._is_complete or nodes:
+            stamps = {node: files.stamp(value) for node, value in planned.child_prompt.items()}
+            own = repeats.OwnResults(results, self._code.describe(), stamps)
+            self._dispatcher.post(events.ReferenceMade(Reference(self._item, own, nodes, self._is_complete)))
+
+    def _reserve(self, value: Any) -> bool:
+        """Returns False if the reference has no space for a value."""
+        size = values.count_bytes(value)
+        has_space = size <= self._free_bytes
+        self._free_bytes -= size if has_space else 0
+        return has_space
+
+    def _can_compare(self, node: str, results: dict[str, OwnResult]) -> bool:
+        """An encoder or a decoder must get ComfyUI's data."""
+        plan = self._item.plan
+        if (steps := results[node].first_steps) is not None:
+            return steps["forward"] is not None and node in plan.loaders
+        links = (link for link in graph.links(plan.prompt[node]).values() if link not in plan.objects)
+        has_inputs = all(source in results and results[source].outputs[socket] is not None for source, socket in links)
+        return plan.prompt[node]["class_type"] in CODERS and has_inputs and None not in results[node].outputs

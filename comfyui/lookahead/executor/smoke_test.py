@@ -95,7 +95,7 @@ class SmokeTest:
 
     def __init__(self, dispatcher: Dispatcher) -> None:
         self._dispatcher = dispatcher
-        self._store = dispatcher.effects.proofs
+        self._store = dispatcher.checks.proofs
         self._sources = ""
         self._due: set[Step] = set()
         self._failures: dict[Step, str] = {}
@@ -122,7 +122,7 @@ class SmokeTest:
         if self._due:
             nodes.NODE_CLASS_MAPPINGS.update(readiness_job.NODE_CLASSES)
             self._dispatcher.effects.accompany_readiness = self._accompany
-            self._dispatcher.effects.needs_readiness_job = True
+            self._dispatcher.effects.needs_built_in_check = True
 
     def owns(self, call: adapter.Execution) -> bool:
         return call.id in self._trials
@@ -163,7 +163,7 @@ class SmokeTest:
             self._take_step(Step.WAKE, self._wake)
             self._dispatcher.wait_until(lambda _: data.job.is_done)
             if data.job.phase is Phase.FINISHED:
-                self._dispatcher.effects.needs_readiness_job = False
+                self._dispatcher.effects.needs_built_in_check = False
                 self._take_step(Step.ADOPT, functools.partial(self._adopt, data))
                 self._take_step(Step.CANCEL, self._cancel)
             elif (failure := data.job.failure) and failure.stage == failures.PROCESS:

@@ -18,10 +18,13 @@ import torch
 from ...host import provenance
 from ...prompts import graph
 from ..calls import model_state, pack_code
+from ..core.retries.proofs import Replacements
 
 SEARCHED_MODULES = ("comfy.", "comfy_extras.", "torch.nn.functional", "torch.nn.modules.")
 # These choose devices or read files. Packs that a child never imports replace them too.
 IGNORED = ("comfy.model_management.", "torch.load")
+# Only the functions of these modules never get a prompt's text.
+TEXTLESS_MODULES = ("comfy.sample", "comfy.k_diffusion.", "comfy.ldm.", "comfy.model_", "comfy.controlnet.", "torch.")
 FP16_LABEL = "PyTorch's fp16 accumulation"
 CODE_TYPES = (types.FunctionType, types.MethodType, staticmethod, classmethod, functools.partial, type)
 
@@ -70,6 +73,18 @@ class ReplacedCode:
             elif description := _describe(value):
                 search.replaced[label] = graph.digest(description)  # A guest must not reveal its closures' values.
         return search
+
+
+def compare(own: Mapping[str, str], other: Mapping[str, str]) -> Replacements | None:
+    """Returns the difference between two results of describe.
+
+    It returns None if there is none, or if a setting or a hook of PyTorch differs, which no check can excuse.
+    """
+    labels = tuple(sorted({label for label, _ in own.items() ^ other.items()}))
+    if not labels or any(label == FP16_LABEL or "" in (own.get(label), other.get(label)) for label in labels):
+        return None
+    digest = graph.digest([[label, own.get(label), other.get(label)] for label in labels])
+    return Replacements(labels, digest, not all(label.startswith(TEXTLESS_MODULES) for label in labels))
 
 
 def has_fp16_accumulation() -> bool:

@@ -44,7 +44,6 @@ REPORTS: dict[str, dict[str, type]] = {
     "part": {"name": str, "size": int, "number": int, "is_last": bool, "is_reusable": bool},
     "rows": {"call": int},
     "discarded": {"reason": str},
-    "repeated": {"other_cause": str},
     "computed": {},
     "end": {"failed_node": str, "finished": list},
 }
@@ -170,8 +169,6 @@ def check_report(message: dict[str, Any], nodes: Container[str]) -> None:
             raise Refused(f"the field {field} is too long")
         elif kind is int and message[field] < 0 or field == "node" and message[field] not in nodes:
             raise Refused(f"the field {field} is malformed")
-    if message["type"] == "repeated" and message.setdefault("relative_error", None) is not None:
-        _check_number(message["relative_error"])
     if message["type"] == "end" and (failure := message.setdefault("failure", None)) is not None:
         for field in ("stage", "summary", "error", "traceback"):
             failure[field] = _read(_read(message, "failure", dict), field, str)[:MAX_TEXT_CHARACTERS]

@@ -303,13 +303,6 @@ class Discarded(TypedDict):
     reason: str  # A clause.
 
 
-class CheckResult(TypedDict):
-    type: Literal["repeated"]
-    id: int
-    relative_error: float | None  # None if the result is not finite.
-    other_cause: str
-
-
 class CodeExecuted(TypedDict):
     """It precedes a node's result, also if that is cached. Its payload is a JSON list of functions.Executed."""
 
@@ -356,5 +349,5 @@ class End(TypedDict):
 
 
 AboutNode = Active | Progress | Step | NodeState | ResultPart | CodeExecuted
-AboutJob = AboutNode | Discarded | CheckResult | Computed | End
+AboutJob = AboutNode | Discarded | Computed | End
 FromChild = Importing | Ready | StartFailed | Unloaded | Draw | RowsAnswer | KernelsChecked | AboutJob

@@ -15,7 +15,7 @@ from ..core.retries import backoffs, failures, proofs, stalls
 from ..core.retries.backoffs import Attempt, Scope
 from ..core.retries.failures import Failure
 from ..core.state import State
-from ..core.workers import idle_jobs
+from ..core.workers import checks
 from ..core.workers.job import Purpose
 from ..reasons import Reason
 from . import activities
@@ -106,7 +106,7 @@ def describe_readiness(state: State) -> dict[str, Any]:
         return {"state": OFF, "text": 'Turn on "Use my other GPUs" to let them help.', "pcs": []}
     if not state.settings.samples_ahead:
         return {"state": OFF, "text": 'Turn on the setting "Start queued prompts early".', "pcs": []}
-    gpus = [_describe_gpu(state, gpu) for gpu in idle_jobs.list_gpus(state)]
+    gpus = [_describe_gpu(state, gpu) for gpu in checks.list_gpus(state)]
     # A node that fails in one workflow says nothing about the GPUs.
     faults = [cause for cause in _find_current_failures(state).values() if cause.stage not in failures.WORKFLOW_STAGES]
     unready = [gpu for wanted in (FAILED, WAITING) for gpu in gpus if gpu["state"] == wanted]
@@ -137,19 +137,19 @@ def _describe_gpu(state: State, gpu: GPU) -> dict[str, Any]:
         text = write_sentence(Reason.NO_WORKER(gpu=gpu.name, cause=cause.removesuffix(".")), state)
         has_failed = bool(state.explain_direct_backoff(None, gpu.name))
         return {"name": gpu.name, "state": FAILED if has_failed else NO_WORKER, "text": text}
-    if state.proofs.is_proven(idle_jobs.identify(state, gpu)):
+    if state.proofs.is_proven(checks.identify(state, gpu)):
         return {"name": gpu.name, "state": READY, "text": f"{gpu.name} has passed a test."}
     for scope in (backoffs.CHILD, backoffs.identify_work(proofs.PLAN, gpu.name)):
         if failure := state.backoffs.find_cause(scope):
             return {"name": gpu.name, "state": FAILED, "text": write_sentence(failure.summary, state)}
-    is_postponed = state.backoffs.find_cause(idle_jobs.identify_attempt(state, gpu)) is not None
+    is_postponed = state.backoffs.find_cause(checks.identify_attempt(state, gpu)) is not None
     lacks_memory = bool(state.shortage and not state.pool.has_ready_process)
     is_starting = state.is_comfyui_idle and gpu.name in state.pool.direct_gpus and not lacks_memory and not is_postponed
     return {"name": gpu.name, "state": WAITING, "text": _explain_wait(state, gpu), "is_starting": is_starting}
 
 
 def _explain_wait(state: State, gpu: GPU) -> str:
-    if any(job.gpu == gpu.name and job.purpose is Purpose.READINESS and job.is_sent for job in state.tests):
+    if any(job.gpu == gpu.name and job.is_built_in and job.is_sent for job in state.tests):
         return f"Running a short test on {gpu.name}."
     if state.shortage and not state.pool.has_ready_process:
         return f"Waiting for memory: {state.shortage}."
@@ -161,6 +161,6 @@ def _explain_wait(state: State, gpu: GPU) -> str:
         return f"Waiting for the end of the queue, to run a short test on {gpu.name}."
     if gpu.name not in state.pool.direct_gpus:
         return f"distorch's agent keeps a model on {gpu.name}. Your next queue tests that GPU instead."
-    if failure := state.backoffs.find_cause(idle_jobs.identify_attempt(state, gpu)):
+    if failure := state.backoffs.find_cause(checks.identify_attempt(state, gpu)):
         return f"The test on {gpu.name} is repeated soon, because it did not finish: {failure.text}"
     return f"Preparing a short test for {gpu.name}."

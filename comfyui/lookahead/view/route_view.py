@@ -143,7 +143,7 @@ def describe_history(state: State) -> dict[str, Any]:
         }
         if made.shares:
             samplers[node]["shares"] = made.shares
-        version = state.versions.of_guests.get(origin.name)
+        version = state.proofs.versions.get(origin.name)
         if version is not None and origin.engine is Engine.COMFYUI and not is_shared:
             samplers[node]["comfyui_version"] = version.number
     return {"samplers": samplers, "warning": running.route.warning}

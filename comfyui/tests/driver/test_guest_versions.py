@@ -12,7 +12,7 @@ from comfyui.lookahead.core.workers.job import Purpose
 from comfyui.lookahead.driver import stored_proofs
 from comfyui.lookahead.driver.planning import version_keys
 from comfyui.lookahead.driver.planning.functions import Executed
-from comfyui.lookahead.driver.processes import guest_versions, version_repeats
+from comfyui.lookahead.driver.processes import guest_versions, repeats
 from comfyui.prompts import graph
 
 SOURCES = {"comfyui": "own", "version": "0.50.0"}, {"comfyui": "other", "version": "0.49.0"}
@@ -34,7 +34,7 @@ class StoredProofs(unittest.TestCase):
         self.enterContext(mock.patch.dict(os.environ, DISTORCH_TEST_USER=folder))
         self.enterContext(mock.patch.object(version_keys, "make_key", return_value=KEY))
         self.enterContext(mock.patch.object(version_keys, "digest_numbers", return_value={}))
-        self.enterContext(mock.patch.object(version_repeats, "find_difference", return_value=""))
+        self.enterContext(mock.patch.object(repeats, "find_difference", return_value=""))
         self.enterContext(mock.patch.object(guest_versions, "log"))
         self.job = mock.Mock(spec_set=["gpu", "has_equal_gpu", "has_output_plan", "own_plan", "plan", "purpose"])
         self.job.configure_mock(has_equal_gpu=False, purpose=mock.Mock(spec=Purpose))

@@ -15,7 +15,7 @@ import execution
 import nodes
 
 from comfyui.lookahead.child import guest_defaults
-from comfyui.lookahead.core.retries.versions import omit_numbers
+from comfyui.lookahead.core.retries.proofs import omit_numbers
 from comfyui.lookahead.driver import stored_proofs
 from comfyui.lookahead.driver.planning import functions, version_keys
 from comfyui.lookahead.driver.processes import guest_versions

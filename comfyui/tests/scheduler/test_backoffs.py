@@ -67,7 +67,7 @@ class Guests(Script):
         self.state.pool.start_process(self.now, child := self.state.pool.find_own("attic"), "a test needs it")
         self.report(events.ChildExited(child.id, -11))
         self.wait(10)
-        self.assertEqual(len(self.list_sent(Purpose.READINESS)), 2)
+        self.assertEqual(len(self.list_sent(Purpose.CHECK)), 2)
 
     def test_ten_gpus_take_work(self):
         self.household = make_household(*(f"pc{number}" for number in range(10)))

@@ -32,7 +32,7 @@ class GuestProcesses(Script):
         self.facts.update(ram_shortage=NO_RAM)
         self.household = make_household("annex", "attic")
         self.tick()
-        self.assertEqual(sorted(job.gpu for job in self.list_sent(Purpose.READINESS)), ["annex", "attic"])
+        self.assertEqual(sorted(job.gpu for job in self.list_sent(Purpose.CHECK)), ["annex", "attic"])
         self.begin_queue(self.prompts(8))
         self.assertEqual(sorted(job.gpu for job in self.list_sent()), ["annex", "attic"])
         self.assertEqual((self.count_starts(), self.state.shortage), (0, ""))

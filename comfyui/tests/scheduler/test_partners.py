@@ -97,9 +97,9 @@ class Sharing(Household):
         self.world.run_queue([Prompt("second", GUIDED)], stop_seconds=1.0)
         state = self.world.scheduler.state
         state.proofs = type(state.proofs)()
-        tests = len(self.list_jobs(Purpose.READINESS))
+        tests = len(self.list_jobs(Purpose.CHECK))
         self.world.wait(60)
-        self.assertEqual(len(self.list_jobs(Purpose.READINESS)), tests)
+        self.assertEqual(len(self.list_jobs(Purpose.CHECK)), tests)
 
     def test_the_tab_does_not_take_a_partner_for_an_agent(self):
         self.start()

@@ -26,7 +26,7 @@ class Readiness(Script):
         self.end_job()
 
     def count_tests(self):
-        return len(self.list_sent(Purpose.READINESS))
+        return len(self.list_sent(Purpose.CHECK))
 
     def test_ready_only_after_the_job_has_passed(self):
         self.assertIn("waiting: Waiting for distorch's child process", self.read_readiness())
@@ -53,7 +53,7 @@ class Readiness(Script):
     def test_prompt_goes_first_and_its_job_is_a_proof(self):
         self.make_ready()
         self.begin(self.prompt(0))
-        self.assertEqual(self.list_cancelled(), self.list_sent(Purpose.READINESS))
+        self.assertEqual(self.list_cancelled(), self.list_sent(Purpose.CHECK))
         self.end_job()
         self.assertIn("Waiting for the end of the queue", self.read_readiness())
         self.end()

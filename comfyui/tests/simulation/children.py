@@ -287,7 +287,7 @@ class Children:
             self._guests_ready_at.setdefault(gpu.name, world.now + CHILD_START_SECONDS)
             while world.now < (ready_at := self._guests_ready_at.get(gpu.name, 0.0)):
                 yield min(1.0, ready_at - world.now + 1e-6), active
-        if job.purpose is Purpose.READINESS:
+        if job.is_built_in:
             yield READINESS_SECONDS, active
             return
         prompt = find_prompt(job.item)

@@ -209,7 +209,7 @@ class Invariants:
         require(self._children.get(child, "") == opened, "a direct job and its child have the same GPU")
         others = [other for other in self._sent.values() if other.gpu == job.gpu and other.id not in self._cancelled]
         require(not others, "a GPU has one job at a time")
-        if job.purpose is not Purpose.READINESS:
+        if not job.is_built_in:
             self._with_models.add(child)
         self._prepared.remove(job.id)
         self._sent[child] = job

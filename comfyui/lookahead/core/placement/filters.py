@@ -94,12 +94,12 @@ def check_workers(state: State, plan: Plan) -> Clause | None:
 
 def check_child(state: State, plan: Plan | None, gpu: str) -> Clause | None:
     """Filters a GPU's worker. A plan of None stands for any workflow."""
-    return _check_capability(state, plan, gpu) or (None if plan is None else _check_version(state, plan, gpu))
+    return _check_capability(state, plan, gpu) or (None if plan is None else _check_code(state, plan, gpu))
 
 
 def lacks_only_proof(state: State, plan: Plan, gpu: str) -> bool:
-    """Returns whether nothing but its version of ComfyUI keeps a guest from a plan."""
-    return not _check_capability(state, plan, gpu) and bool(_check_version(state, plan, gpu))
+    """Returns whether nothing but its other code keeps a worker from a plan."""
+    return bool(_check_code(state, plan, gpu)) and not _check_capability(state, plan, gpu)
 
 
 def _check_capability(state: State, plan: Plan | None, gpu: str) -> Clause | None:
@@ -118,10 +118,18 @@ def _check_capability(state: State, plan: Plan | None, gpu: str) -> Clause | Non
     return Reason.FAILED_DIRECT_JOBS(failure=failure) if failure else None
 
 
+def _check_code(state: State, plan: Plan, name: str) -> Clause | None:
+    """Filters a worker with other code that has yet to repeat a workflow."""
+    if name not in state.proofs.replacements or plan.missing_files or (gpu := state.household.find(name)) is None:
+        return _check_version(state, plan, name)
+    function = state.proofs.find_unproven_function(gpu, plan)
+    return _check_version(state, plan, name) or (Reason.UNPROVEN_FUNCTION(function=function) if function else None)
+
+
 def _check_version(state: State, plan: Plan, name: str) -> Clause | None:
     """Filters a guest that has yet to prove its version of ComfyUI. One that cannot prove it fails its job instead."""
     gpu = state.household.find(name)
-    version = state.versions.of_guests.get(name)
+    version = state.proofs.versions.get(name)
     if gpu is None or version is None or plan.missing_files:
         return None
     if version.has_proven(plan.version_key, gpu.rounds_like_own):
@@ -153,7 +161,7 @@ def check_partner(state: State, plan: Plan, gpu: str) -> Clause | None:
         return rejection
     for name, pcs in plan.remote_files.items():
         return Reason.REMOTE_FILE(name=name, pcs=" and ".join(pcs))
-    if gpu in state.versions.of_guests:  # That key covers ComfyUI's version.
+    if gpu in state.proofs.versions:  # That key covers ComfyUI's version.
         return Reason.OTHER_VERSION()
     job = state.find_job(plan, gpu)
     return Reason.NEEDS_NODE_OUTPUTS() if job is None or job.has_unknown_work else None

@@ -20,7 +20,7 @@ from ..retries import backoffs, stalls
 from ..state import State
 from ..timing.forecast import HERE
 from ..timing.pace import Loaded
-from ..workers import idle_jobs, jobs, ownership
+from ..workers import checks, jobs, ownership
 from ..workers.job import Purpose
 from . import filters, origins, schedule
 from .division import Partner
@@ -81,7 +81,7 @@ def end(state: State, running: Running, event: events.SharingEnded) -> None:
     if not event.partner.is_equal:
         state.routing.unequal_partners.add(event.partner.gpu)
     if (job := running.partner_job) is not None and job.pace.done > 1 and not event.obstacle:  # One is its greeting.
-        idle_jobs.accept_as_proof(state, job)
+        checks.accept_as_proof(state, job)
         running.helping_partner = job.gpu
     if event.obstacle and not running.partner_obstacle:
         _drop_out(state, running, event.partner.gpu, event.obstacle)

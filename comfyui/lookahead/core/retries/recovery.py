@@ -39,7 +39,7 @@ def recover(state: State, event: events.Event) -> None:
     for job in [*state.jobs.values(), *state.tests]:
         jobs.drop(state, job, REASON)
         state.backoffs.count(Scope(Attempt.ANY_JOB, job.gpu), REASON)  # The next job may cause the same error.
-        if job.purpose is Purpose.READINESS:
+        if job.is_built_in:
             state.backoffs.count(Scope(Attempt.READINESS, job.gpu, job.subject), REASON)
     if state.running is not None and not state.running.is_placed:
         _stop_waiting(state.running)

@@ -14,7 +14,7 @@ from ..queued import Running
 from ..retries import backoffs, failures, stalls
 from ..state import State
 from ..timing.pace import Loaded
-from . import idle_jobs, jobs, preloads
+from . import checks, jobs, preloads
 from .job import Job, Phase, Purpose
 from .pool import Child, Loss
 
@@ -61,6 +61,7 @@ def refuse_guests(state: State, event: events.GuestRefused) -> None:
 
 def note_closed_guest(state: State, event: events.GuestClosed) -> None:
     state.pool.note_closed_guest(state.now, state.pool.find_worker(event.gpu))
+    state.proofs.passed.pop(event.gpu, None)  # The next guest may have updated packs.
     if child := state.pool.find_own(event.gpu):
         child.loaded = Loaded()
 
@@ -109,7 +110,7 @@ def refuse_job(state: State, event: events.JobNotPrepared) -> None:
         jobs.count_failure(state, job)
         jobs.fail(state, job, Reason.JOB_NOT_PREPARED(gpu=job.gpu, error=event.error))
     else:
-        idle_jobs.postpone(state, job, event.error)
+        checks.postpone(state, job, event.error)
     state.outbox.tick_soon()
 
 
@@ -167,13 +168,6 @@ def note_discarded_result(state: State, event: events.ResultDiscarded) -> None:
         state.notes.report(Reason.COMFYUI_DECODES(gpu=job.gpu, cause=event.reason))
 
 
-def note_check_result(state: State, event: events.CheckAnswered) -> None:
-    """Lets a check that has its result end by itself, instead of being cancelled."""
-    job = _note_progress(state, event.job)
-    if job is not None and job in state.tests:
-        job.phase = Phase.SAMPLING
-
-
 def note_computed(state: State, event: events.JobComputed) -> None:
     """Frees the child of a queued prompt's job. That prompt's turn then limits the wait for the results."""
     child = state.pool.find_holder(event.job)
@@ -202,8 +196,7 @@ def note_end(state: State, event: events.JobEnded) -> None:
 
 
 def _record_end(job: Job, event: events.JobEnded) -> None:
-    has_check_result = job.purpose is Purpose.CHECK and job.phase is Phase.SAMPLING
-    if event.failure is None or has_check_result:
+    if event.failure is None:
         job.phase = Phase.FINISHED
         return
     job.failure = dataclasses.replace(event.failure, prompt=job.item.prompt)
@@ -239,7 +232,7 @@ def _conclude(state: State, job: Job) -> None:
         jobs.fail_direct(state, job, job.error, job.failure.stage)
     elif job.purpose.is_for_prompt:
         if job.has_sampled:
-            idle_jobs.accept_as_proof(state, job)
+            checks.accept_as_proof(state, job)
         jobs.finish(state, job)
     else:
-        idle_jobs.conclude(state, job)
+        checks.conclude(state, job)

@@ -16,6 +16,7 @@ from ..timing.pace import Pace
 
 if TYPE_CHECKING:
     from ..queued import Queued
+    from ..retries.proofs import Reference
 
 
 class Purpose(enum.Enum):
@@ -27,9 +28,7 @@ class Purpose(enum.Enum):
     ROUTED = enum.auto()  # The running prompt's route leads to its GPU.
     ROWS = enum.auto()  # It computes some rows of each step of one of the running prompt's samplers.
     PRELOAD = enum.auto()  # It loads the models of the open workflow before Run.
-    READINESS = enum.auto()  # It proves that a worker and its GPU work.
-    CHECK = enum.auto()  # It repeats one of ComfyUI's forwards.
-    VERSION = enum.auto()  # A guest with another version of ComfyUI repeats a prompt.
+    CHECK = enum.auto()  # It runs the built-in prompt, or repeats a prompt that ComfyUI has computed. See checks.py.
 
     @property
     def is_awaited(self) -> bool:
@@ -39,13 +38,12 @@ class Purpose(enum.Enum):
     @property
     def is_for_prompt(self) -> bool:
         """Whether a prompt can use its results. No forecast learns from the other jobs."""
-        tests = (Purpose.READINESS, Purpose.CHECK, Purpose.VERSION)
-        return self not in (Purpose.ROWS, Purpose.PRELOAD, *tests)
+        return self not in (Purpose.ROWS, Purpose.PRELOAD, Purpose.CHECK)
 
     @property
     def has_results(self) -> bool:
         """Whether its child sends the outputs of nodes."""
-        return self.is_for_prompt or self is Purpose.VERSION
+        return self.is_for_prompt or self is Purpose.CHECK
 
 
 class Phase(enum.Enum):
@@ -78,7 +76,9 @@ class Job:
     has_equal_gpu: bool = False  # See GPU.rounds_like_own.
     device: str = ""  # The name of its GPU on that GPU's PC.
     returned: Link | None = None  # The output that its child sends to ComfyUI, for Check with my workflow.
-    subject: object = None  # What a readiness job or a check is about. The core only compares it.
+    subject: object = None  # The GPU that the built-in prompt checks. See proofs.Subject.
+    reference: Reference | None = None  # The prompt that a check repeats.
+    is_proof: bool = False  # That check proves a worker with other code.
     answer_bytes: int = 0  # Of the results that ComfyUI has stored.
     error: str = ""
     failure: Failure | None = None  # The cause of an error that its child has reported.
@@ -106,9 +106,14 @@ class Job:
         return self.own_plan.has_unknown_work
 
     @property
+    def is_built_in(self) -> bool:
+        """Whether it is a check that runs the built-in prompt."""
+        return self.purpose is Purpose.CHECK and self.reference is None
+
+    @property
     def tries_steps(self) -> bool:
         """Whether its nodes get ComfyUI's data, and compute only the first steps of each sampling."""
-        return self.purpose is Purpose.VERSION and not self.has_equal_gpu
+        return self.reference is not None and not (self.is_proof and self.has_equal_gpu)
 
     @property
     def is_done(self) -> bool:

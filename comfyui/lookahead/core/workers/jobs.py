@@ -116,7 +116,7 @@ def fail_direct(state: State, job: Job, reason: str, stage: str = "") -> None:
 
     The failure's stage decides whether the next such job goes to a new child, or waits for a backoff.
     """
-    count_direct_failure(state, None if job.purpose is Purpose.READINESS else job.plan, job.gpu, reason, stage)
+    count_direct_failure(state, None if job.is_built_in else job.plan, job.gpu, reason, stage)
     if job.failure is not None:
         state.failures.keep(state.now, job.gpu, job.failure)
     if job.phase is Phase.FINISHED_IN_PART:

@@ -10,7 +10,7 @@ from .. import events, options
 from ..placement import schedule
 from ..retries import failures
 from ..state import State
-from . import idle_jobs, jobs
+from . import checks, jobs
 from .pool import Child
 from .worker import Stage, Trigger
 
@@ -64,7 +64,7 @@ def yield_ram(state: State, tick: events.Tick) -> None:
     """
     running = state.running
     is_queued = any(map(state.is_eligible, [*state.list_waiting(), *state.list_open_guess()]))
-    if is_queued or running and running.chosen_gpu or idle_jobs.list_due_proofs(state):
+    if is_queued or running and running.chosen_gpu or checks.list_due_built_in(state):
         state.has_yielded_ram = False
     elif tick.is_ram_low and running and running.is_single and running.pace.done and not running.is_delegated:
         _stop_idle_direct(state, "ComfyUI needs its RAM")

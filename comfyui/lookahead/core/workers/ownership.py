@@ -21,7 +21,7 @@ from ..retries import stalls
 from ..state import State
 from ..timing import route_times
 from ..timing.pace import Loaded
-from . import jobs, version_jobs
+from . import checks, jobs
 from .worker import Stage, Trigger, Worker
 
 HANDOVER_SECONDS = 10.0  # The limit of a child's wait for its GPU, because an operator's model is never unloaded.
@@ -182,9 +182,9 @@ def _belongs_to_child(state: State, gpu: GPU) -> bool:
         return owns_gpu
     if not state.has_worker(None, name):
         return False
-    if owns_gpu or name in version_jobs.list_due(state):
+    if owns_gpu or name in checks.list_due_proofs(state):
         return True
-    if state.latest is None:  # Only a readiness job would run, which must not evict a model.
+    if state.latest is None:  # Only the built-in prompt would run, which must not evict a model.
         return not gpu.holds_agents_model
     items = [*state.list_waiting(), *state.list_open_guess()]
     plans = [item.plan for item in items if state.is_eligible(item) and not state.has_job(item)]

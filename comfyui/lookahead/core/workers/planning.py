@@ -15,7 +15,7 @@ from ..placement import choices, inputs, route_events
 from ..retries import backoffs, stalls
 from ..state import State
 from ..timing.pace import Loaded
-from . import child_events, idle_jobs, lifetimes, ownership, preloads, version_jobs
+from . import child_events, checks, lifetimes, ownership, preloads
 from .pool import Child
 from .worker import Stage
 
@@ -27,7 +27,7 @@ IDLE_SECONDS = 30.0
 
 def plan(state: State, tick: events.Tick) -> None:
     state.routing.group_doubts = tick.group_doubts
-    state.proofs.needs_readiness_job = tick.needs_readiness_job
+    state.proofs.needs_built_in_check = tick.needs_built_in_check
     if state.is_between_turns or state.has_outdated_plans:  # The next reading of the queue decides.
         state.outbox.add(TickAfter(BUSY_SECONDS))
         return
@@ -38,7 +38,8 @@ def plan(state: State, tick: events.Tick) -> None:
     stalls.measure_guest_starts(state, tick.starting_guests)
     for gpu in stalls.list_late_guests(state):
         child_events.apply_loss(state, state.pool.kill_starting_guest(state.now, state.pool.find_worker(gpu)))
-    idle_jobs.cancel_unwanted(state)
+    checks.cancel_unwanted(state)
+    checks.note_unchecked(state, tick.unchecked)
     lifetimes.forget_agents_models(state)
     route_events.prepare(state)
     inputs.give_up_impossible(state)
@@ -48,8 +49,7 @@ def plan(state: State, tick: events.Tick) -> None:
     early_copies = choices.list_early_copies(state)
     preloads.start_due(state)
     choices.start_jobs(state)
-    version_jobs.start_due(state)
-    idle_jobs.start_due(state, tick.checks)
+    checks.start_due(state)
     _free_unused_gpus(state)
     _tidy_after_queue(state)
     loading = [job.gpu for job in state.list_active_jobs() if job.is_loading or job.purpose.is_awaited]
@@ -85,7 +85,7 @@ def _choose_interval(state: State) -> float | None:
     awaits_edit = state.now - state.edit.since <= preloads.DELAY_SECONDS and state.preview is not None
     if state.pool.is_busy or awaits_edit or state.window and state.household.others:
         return BUSY_SECONDS
-    has_pending_proof = idle_jobs.list_unproven(state) and not state.backoffs.is_suspended(backoffs.CHILD)
+    has_pending_proof = checks.list_unproven(state) and not state.backoffs.is_suspended(backoffs.CHILD)
     if state.window or state.list_open_guess() or state.running or has_pending_proof:
         return QUEUED_SECONDS
     return IDLE_SECONDS if state.pool or state.follows_gpus else None
@@ -120,11 +120,10 @@ def _count_children(state: State, tick: events.Tick) -> int:
     if not state.settings.samples_ahead or not state.household.others:
         return 0
     has_work = (
-        (tick.has_cache and bool(idle_jobs.list_due_proofs(state)))
+        (tick.has_cache and bool(checks.list_due_built_in(state)))
         or any(map(state.is_eligible, [*state.list_waiting(), *state.list_open_guess()]))
         or any(map(state.needs_idle_warm_up, state.household.others))
-        or idle_jobs.find_due_check(state, tick.checks) is not None
-        or bool(version_jobs.list_due(state))
+        or bool(checks.list_due_repeats(state))
     )
     if has_work:
         return len(state.household.others)

@@ -304,7 +304,7 @@ class Pool:
 
     def reserve(self, child: Child, job: Job) -> None:
         child.job = job
-        if job.purpose is Purpose.READINESS:
+        if job.is_built_in:
             child.loaded = Loaded()
 
     def send(self, now: float, child: Child, job: Job) -> None:
@@ -312,7 +312,7 @@ class Pool:
         child.has_had_job = True
         if job.is_guest and self.workers[job.gpu].stage is not Stage.DIRECT:  # The job's driver starts the guest.
             self.workers[job.gpu].apply(now, Trigger.TAKE)
-        child.has_seen_prompt |= job.purpose is not Purpose.READINESS
+        child.has_seen_prompt |= not job.is_built_in
         self._outbox.add(SendJob(job, child.id, self.count_loaded_direct()))
 
     def note_progress(self, now: float, child: Child) -> None:

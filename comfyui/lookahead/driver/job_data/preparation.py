@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import threading
 from collections.abc import Callable, Sequence
 
@@ -23,7 +24,7 @@ from ...protocol.messages import JobRequest
 from ..checks import Checks
 from ..hardware import claims, memory
 from ..planning import files
-from ..processes import job_errors
+from ..processes import job_errors, repeats
 from . import readiness_job, requests
 from .answers import Answers, RecentParts
 from .node_results import NodeResults
@@ -44,12 +45,19 @@ class JobData:
     child: int = 0  # The core's id of the child to which it was sent.
     skipped_loaders: frozenset[str] = frozenset()  # See SoleCopies.choose.
     is_void: bool = False  # Its GPU has failed the built-in check, so its results are ignored.
+    has_other_version: bool = False  # The guest of a check has other sources of ComfyUI.
     is_lent: bool = False  # See Effects.accompany_readiness.
 
     @property
     def adoptable(self) -> frozenset[str]:
         """The nodes whose results the job may send."""
         return self.job.own_plan.adoptable | self.skipped_loaders
+
+    @functools.cached_property
+    def repeat(self) -> repeats.Repeat:
+        """The results of a check that has ended."""
+        assert self.results is not None
+        return repeats.read_repeat(self.job, self.results)
 
 
 class Preparer:
@@ -77,8 +85,8 @@ class Preparer:
         try:
             if obstacle := self._find_direct_obstacle(job):
                 return events.JobNotPrepared(job.id, obstacle, is_refused=True)
-            if job.purpose is Purpose.READINESS:
-                return self._prepare_readiness(job, data)
+            if job.is_built_in:
+                return self._prepare_built_in(job, data)
             if job.purpose is Purpose.PRELOAD:
                 data.request = requests.make_bare_request(job, job.cut.prompt, job.cut.targets)
                 data.request["epoch"] = str(action.epoch)
@@ -90,7 +98,7 @@ class Preparer:
 
     def _find_direct_obstacle(self, job: Job) -> str:
         """Has the agent leave a direct job's GPU. Returns a clause on why that job cannot run, or ""."""
-        if job.purpose is Purpose.READINESS or job.is_guest:  # The coordinator frees a guest's GPU.
+        if job.is_built_in or job.is_guest:  # The coordinator frees a guest's GPU.
             return ""
         if claims.free_agents_models(self._read_gpus, [job.gpu], threading.Event()):
             return "a model of the cluster stays on that GPU"
@@ -107,7 +115,7 @@ class Preparer:
             file_bytes, lambda: sum(gpu.memory_bytes for gpu in self._read_gpus() if gpu.name == job.gpu)
         )
 
-    def _prepare_readiness(self, job: Job, data: JobData) -> events.Event:
+    def _prepare_built_in(self, job: Job, data: JobData) -> events.Event:
         data.request = requests.make_bare_request(job, readiness_job.DIRECT_PROMPT, [readiness_job.TARGET])
         data.request["epoch"] = f"readiness {job.id}"  # The child's cache would otherwise answer without the GPU.
         data.request["sampled"] = [readiness_job.KERNELS, readiness_job.TARGET]
@@ -119,18 +127,17 @@ class Preparer:
 
     def _prepare_workflow(self, action: PrepareJob, data: JobData) -> events.Event:
         job = action.job
-        if job.purpose is not Purpose.CHECK:
-            request, data.payloads = requests.make_request(job, action.sent, self._payloads)
-            data.skipped_loaders = self.sole_copies.choose(job)
-            data.answers = Answers(folder_paths.get_temp_directory(), self._parts, job.gpu, memory.measure_result_ram())
-            if job.purpose.has_results:
-                request["adoptable"] = sorted(data.adoptable)
-                request["skipped_loaders"] = sorted(data.skipped_loaders)
-                data.results = NodeResults(data.answers)
-        elif completed := self._checks.complete_request(job, requests.make_request(job, {}, payload.Cache())[0]):
-            request, data.payloads = completed
-        else:
-            return events.JobNotPrepared(job.id, "")
+        request, data.payloads = requests.make_request(job, action.sent, self._payloads)
+        data.skipped_loaders = self.sole_copies.choose(job)
+        data.answers = Answers(folder_paths.get_temp_directory(), self._parts, job.gpu, memory.measure_result_ram())
+        if job.purpose.has_results:
+            request["adoptable"] = sorted(data.adoptable)
+            request["skipped_loaders"] = sorted(data.skipped_loaders)
+            data.results = NodeResults(data.answers)
+        if job.tries_steps and not job.is_guest:  # A guest's prompt is complete only when its data has been computed.
+            request["prompt"], replaced, own_data = repeats.give_own_inputs(job, request["prompt"])
+            request["targets"] = sorted({*request["targets"], *(replaced if job.is_proof else ())})
+            data.payloads = {**data.payloads, **own_data}
         request["epoch"] = str(action.epoch)
         request["checked_code"] = self._checks.find_checked_code(job.gpu)
         data.request = request

@@ -30,6 +30,7 @@ from ..hardware.memory import Budget
 from ..job_data import row_exchange
 from ..job_data.preparation import JobData
 from ..planning import catalog
+from . import repeats
 from .child_reports import ChildReports
 from .noise import Noise
 from .process import Child
@@ -142,11 +143,11 @@ class Children:
     def note_kernel_check(self, gpu: str, message: messages.KernelsChecked) -> None:
         """Voids a faulty GPU's job at once, because its results could overtake the core's cancellation.
 
-        No image depends on a readiness job, and the smoke test would take its missing result for a fault of ComfyUI.
+        No image depends on the built-in prompt, and the smoke test would blame ComfyUI for its missing result.
         """
         if gpu in (excluded := self._checks.conclude_built_in(gpu, message["code"], message["fault"])):
             if (data := self._jobs.get(message["id"])) and data.job.gpu == gpu:
-                data.is_void = data.job.purpose is not Purpose.READINESS
+                data.is_void = not data.job.is_built_in
             self._post(events.ExclusionsRead(excluded))
 
     def _find_usable(self, job_id: int) -> JobData | None:
@@ -174,10 +175,9 @@ class Children:
             self._post(events.JobStepped(message["id"], message["node"], message["value"], message["total"]))
         elif message["type"] == "computed":
             self._post(events.JobComputed(message["id"]))
-        elif message["type"] == "repeated":
-            self._note_check_result(message)
         elif message["type"] == "end":
-            cause = failures.parse_failure(message["failure"]) if message["failure"] else None
+            failure = message["failure"] or self._judge_repeat(message["id"])
+            cause = failures.parse_failure(failure) if failure else None
             self._post(events.JobEnded(message["id"], cause, message["failed_node"], frozenset(message["finished"])))
 
     def _note_ready(self, child_id: int, child: Child, message: messages.Ready) -> None:
@@ -206,7 +206,16 @@ class Children:
                 event = events.AnswerReceived(message["id"], data.answers.size, storage_error=str(error))
         self._post(event)
 
-    def _note_check_result(self, message: messages.CheckResult) -> None:
-        if data := self._jobs.get(message["id"]):
-            self._post(events.CheckAnswered(message["id"]))
-            self._checks.conclude(data.job.subject, message)
+    def _judge_repeat(self, job_id: int) -> messages.JobFailure | None:
+        """Compares the results of a check that has ended. Returns why they do not prove a worker's other code."""
+        data = self._find_usable(job_id)
+        if data is None or data.job.reference is None or data.job.is_done:
+            return None
+        try:
+            failure = repeats.judge_replacements(data.job, data.repeat, self._post)
+            if failure is None:
+                self._post(events.ExclusionsRead(self._checks.conclude(data.job, data.repeat, data.has_other_version)))
+        except Exception as error:  # Another PC may send any values.
+            log.debug("distorch: cannot compare the results of a check on %s", data.job.gpu, exc_info=True)
+            return repeats.refuse(f"the results of its check cannot be compared ({type(error).__name__})")
+        return failure

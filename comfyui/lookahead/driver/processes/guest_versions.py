@@ -9,28 +9,27 @@ import json
 import logging
 import re
 from collections.abc import Callable, Iterable, Mapping
+from typing import Any
 
 from ....prompts import graph
 from ...core import events
-from ...core.retries import failures
-from ...core.retries.versions import GuestVersion, omit_numbers
+from ...core.retries.proofs import GuestVersion, omit_numbers
 from ...core.workers.job import Job, Purpose
 from ...protocol import guest
 from ...protocol.messages import JobFailure, Sources
-from .. import stored_proofs
-from ..job_data.node_results import NodeResults
+from ..checks import StoredProofs
 from ..planning import sources, version_keys
 from ..planning.functions import Executed
-from . import version_repeats
+from . import repeats
+from .repeats import MAX_NAME_CHARACTERS, refuse
 
 log = logging.getLogger("distorch")
 
 NUMBER = re.compile(r"[0-9A-Za-z.+-]{1,32}")
-WITHOUT_RESULTS = (Purpose.READINESS, Purpose.CHECK, Purpose.PRELOAD, Purpose.VERSION)  # No prompt uses theirs.
+WITHOUT_RESULTS = (Purpose.CHECK, Purpose.PRELOAD)  # No prompt uses theirs.
 LINES_SUFFIX = " lines"  # Of a pair whose keys list proven lines.
 REFUSALS_SUFFIX = " refusals"  # Of a pair whose keys each have a workflow, some unproven lines and their function.
 PROOF_FORMAT = 2  # It is part of each pair, so a stored proof that has followed other rules is repeated.
-MAX_NAME_CHARACTERS = 100
 
 Differing = Mapping[str, list[Executed]]  # By node: the executed functions that are not as in this ComfyUI.
 
@@ -38,7 +37,7 @@ Differing = Mapping[str, list[Executed]]  # By node: the executed functions that
 class GuestVersions:
     """Any thread may use it."""
 
-    def __init__(self, post: Callable[[events.Event], object], store: stored_proofs.Store) -> None:
+    def __init__(self, post: Callable[[events.Event], object], store: StoredProofs) -> None:
         self._post = post
         self._store = store
         self._differs: dict[str, bool] = {}  # By GPU, as of its guest's latest job.
@@ -68,7 +67,7 @@ class GuestVersions:
             suspects += unproven
             if unproven and not job.has_equal_gpu and node in job.own_plan.samplers:
                 self._keep_refusal(job, unproven[-1], own, other)
-        return _refuse(_explain_unproven(_name_function(suspects[-1]), other)) if suspects else None
+        return refuse(_explain_unproven(_name_function(suspects[-1]), other)) if suspects else None
 
     def revoke(self, job: Job, own: Sources, other: Sources) -> None:
         """Makes a guest repeat a job's workflow again. The proven lines stay."""
@@ -77,10 +76,10 @@ class GuestVersions:
         self._report(job.gpu, own, other)
 
     def judge(
-        self, job: Job, sent: NodeResults, differing: Differing, own: Sources, other: Sources
+        self, job: Job, sent: Mapping[str, Any], differing: Differing, own: Sources, other: Sources
     ) -> JobFailure | None:
         """Stores the proof of a finished repeat, or returns why there is none."""
-        if node := version_repeats.find_difference(job, sent):
+        if node := repeats.find_difference(job, sent):
             name = graph.describe_node(job.item.prompt, node)
             doubt = "" if job.has_equal_gpu else ", or its GPU rounds too differently for a proof"
             summary = f"{name} gives another result in its ComfyUI ({_read_number(other)}){doubt}. Update both"
@@ -90,12 +89,12 @@ class GuestVersions:
             self._keep_proof(job, differing, own, other)
             refused = {} if job.has_equal_gpu else self._list_refused(own, other)
             if function := refused.get(omit_numbers(job.plan.version_key)):
-                return _refuse(_explain_unproven(function, other))
+                return refuse(_explain_unproven(function, other))
             self._report(job.gpu, own, other)
             how = "exactly" if job.has_equal_gpu else "within rounding"
             log.info("distorch: %s's ComfyUI (%s) has repeated this workflow %s", job.gpu, _read_number(other), how)
             return None
-        return _refuse(summary)
+        return refuse(summary)
 
     def _keep_proof(self, job: Job, differing: Differing, own: Sources, other: Sources) -> None:
         """Other code may branch on a number in either version, so it is proven only for the repeat's numbers."""
@@ -176,10 +175,6 @@ def _name_function(function: Executed) -> str:
 
 def _explain_unproven(function: str, other: Sources) -> str:
     return f"{function} differs in its ComfyUI ({_read_number(other)}), and no test covers this use. Update both"
-
-
-def _refuse(summary: str) -> JobFailure:
-    return {"stage": failures.PREPARE, "summary": summary, "error": "", "traceback": "", "is_private": True}
 
 
 def _name_pair(own: Sources, other: Sources, is_exact: bool) -> str:

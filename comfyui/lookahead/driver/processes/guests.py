@@ -26,16 +26,15 @@ from ...core import events
 from ...core.actions import SendJob
 from ...core.gpus import GPU, find_node
 from ...core.retries import failures
-from ...core.workers.job import Purpose
 from ...protocol import guest, messages, payload
 from ...protocol.messages import JobRequest
-from .. import stored_proofs
+from ..checks import StoredProofs
 from ..hardware import claims
 from ..job_data.node_results import NodeResults
 from ..job_data.preparation import JobData
 from ..job_data.requests import Payloads
 from ..planning import functions, offers, sources, version_keys
-from . import guest_requests, guest_versions, version_repeats
+from . import guest_requests, guest_versions, repeats
 from .children import Children
 from .conversions import Conversions
 from .guest_link import LOST, LOW_RAM, Link
@@ -96,7 +95,7 @@ class Guests:
         post: Callable[[events.Event], object],
         children: Children,
         read_gpus: Callable[[], Sequence[GPU]],
-        proofs: stored_proofs.Store,
+        proofs: StoredProofs,
     ) -> None:
         """read_gpus asks the cluster."""
         self._read_gpus = read_gpus
@@ -231,8 +230,8 @@ class Guests:
         digests.update(self._provide_files(run, link, outline, sorted(paths - converted.keys())))
         prompt = guest_requests.make_prompt(run.request, job.own_plan, self._compute_data(run))
         if job.tries_steps:
-            prompt, replaced, own_data = version_repeats.give_own_inputs(job, prompt)
-            run.request["targets"] = sorted({*run.request["targets"], *replaced})
+            prompt, replaced, own_data = repeats.give_own_inputs(job, prompt)
+            run.request["targets"] = sorted({*run.request["targets"], *(replaced if job.is_proof else ())})
             run.payloads = {**run.payloads, **own_data}
         self._await_guest(run, link, prompt)
         if guest_requests.list_files(outline) != listed:
@@ -367,8 +366,6 @@ class Guests:
         if message["type"] == "rows":
             self._children.note_rows(message, body, link.send)
             return
-        if message["type"] == "repeated" and self._versions.differs(gpu):  # Another formula is no fault of the GPU.
-            message["other_cause"] = message["other_cause"] or "its version of ComfyUI"
         run = self._runs.get(message["id"])
         if message["type"] == "executed":
             self._check_code(link, run, message["node"], body)
@@ -391,9 +388,10 @@ class Guests:
         job = run.action.job
         if run.refusal is not None:
             end = {**end, "failure": run.refusal, "failed_node": "", "finished": []}
-        elif end["failure"] is None and job.purpose is Purpose.VERSION and not run.is_cancelled.is_set():
-            assert run.data.results is not None
-            end["failure"] = self._versions.judge(job, run.data.results, run.differing, *_read_sources(link))
+        elif end["failure"] is None and job.reference is not None and self._versions.differs(job.gpu):
+            run.data.has_other_version = True
+            if job.is_proof and not run.is_cancelled.is_set():
+                end["failure"] = self._versions.judge(job, run.data.repeat.nodes, run.differing, *_read_sources(link))
         self._children.note_job_message(end, b"")
         with self._lock:
             self._runs.pop(job.id, None)

@@ -192,7 +192,7 @@ def install(routes):
             replace(load("lookahead.executor.smoke_test"), name, float(limit))
     else:  # Its prompts would come between those of a scene.
         installation.hooks.smoke_test._due.clear()
-        replace(dispatcher.effects, "needs_readiness_job", False)
+        replace(dispatcher.effects, "needs_built_in_check", False)
 
     overrides = contextlib.ExitStack()
 
