@@ -127,7 +127,7 @@ class Reason(enum.Enum):
     SWITCH_OFF = "the switch Use my other GPUs is off"
     EARLY_START_OFF = 'the setting "Start queued prompts early" is off'
     THIS_GPU_ONLY = "you chose This GPU only"
-    ALL_SHARE_IMAGES = Obstacle.SHARED_BY_ALL.value
+    ALL_SHARE_IMAGES = "the GPUs compute each image together"
     WAS_IDLE = "ComfyUI was idle when it was queued"
     WAS_LOADING = "{gpu} was still copying and loading the models"
     WERE_BUSY = "the other GPUs had other prompts to sample"
@@ -175,6 +175,8 @@ class Reason(enum.Enum):
     NOT_SHARED = "only {place} computed"
     RESULT_LOST = "its decoded result was lost on its way"
     GPU_UNUSABLE = "{gpu} cannot use its GPU"
+    GPU_EXCLUDED = "{gpu} has failed a check"
+    GPU_SILENT = "{gpu} does not answer, or is paused"
     INTERNAL_ERROR = "distorch's scheduler has had an internal error"
     CHECK_NOT_PREPARED = "The check cannot start: {error}"
     CHECK_FAILED = "The check did not finish: {error}"

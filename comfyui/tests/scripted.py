@@ -24,7 +24,6 @@ from comfyui.lookahead.core.retries.failures import Failure
 from comfyui.lookahead.core.scheduler import Scheduler
 from comfyui.lookahead.core.state import WINDOW
 from comfyui.lookahead.core.timing.estimates import TOGETHER, Estimates
-from comfyui.lookahead.core.workers.job import Purpose
 from comfyui.lookahead.driver.planning.plans import Entry, Plans
 from comfyui.lookahead.view import overview
 
@@ -205,7 +204,7 @@ class Script(unittest.TestCase):
             self.now += 0.25
         job = decision.job
         self.post(events.TurnPlaced(job, is_delegated=job is not None))
-        computed = plan.shareable.keys() - plan.sampled - set(pending)
+        computed = plan.shareable - plan.sampled - set(pending)
         self.post(events.OutputsHeld({plan.digests[node]: Held([], None) for node in computed}))
         return job
 

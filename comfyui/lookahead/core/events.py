@@ -91,6 +91,7 @@ class Unchecked(NamedTuple):
 
     reference: Reference
     gpus: frozenset[str]
+    ended_checks: int  # Proofs.ended_checks before the reading.
 
 
 @dataclass(frozen=True)

@@ -26,6 +26,7 @@ from .workers.job import Job, Phase, Purpose
 def empty_cache(state: State, event: events.CacheEmptied) -> None:
     """Forgets the data that ComfyUI has dropped with its cache. The children do the same, unless prompts need them.
 
+    state.proofs.reference = None  # Its models may be gone.
     The first prompt also finds an empty cache, but the children may have loaded its models already.
     """
     state.held = {}
@@ -145,6 +146,7 @@ def place(state: State, running: Running, event: events.TurnPlaced) -> None:
     running.job = event.job
     running.taken_job = event.job
     running.gpu = event.gpu
+    running.gpu_loss = ""
     running.is_delegated = event.is_delegated
     running.is_placed = True
     wanted = Loaded.of(running.item.plan)

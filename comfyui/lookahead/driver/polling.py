@@ -128,7 +128,7 @@ class Poller:
     def _make_tick(self, household: Household) -> events.Tick:
         dispatcher = self._dispatcher
         may_need_child = dispatcher.query(lambda state: state.may_need_child)
-        reference = dispatcher.query(lambda state: state.proofs.reference)
+        reference, ended_checks = dispatcher.query(lambda state: (state.proofs.reference, state.proofs.ended_checks))
         allows_jobs = dispatcher.query(lambda state: state.settings.allows_direct_jobs)
         with_workers = [gpu.name for gpu in household.usable if gpu.takes_direct_jobs and allows_jobs]
         unchecked = dispatcher.checks.list_unchecked(household, with_workers, reference)
@@ -136,7 +136,7 @@ class Poller:
         needs_ram = may_need_child or has_direct_child
         return events.Tick(
             children=dispatcher.effects.read_statuses(),
-            unchecked=events.Unchecked(reference, unchecked) if reference else None,
+            unchecked=events.Unchecked(reference, unchecked, ended_checks) if reference else None,
             ram_shortage=dispatcher.effects.budget.find_ram_shortage() if may_need_child else "",
             is_ram_low=has_direct_child and weight_copies.measure_spare_ram() < 0,
             is_ram_exhausted=needs_ram and memory.measure_available_ram() < memory.SPARE_RAM_BYTES,

@@ -16,7 +16,6 @@ from ..core.retries.backoffs import Attempt, Scope
 from ..core.retries.failures import Failure
 from ..core.state import State
 from ..core.workers import checks
-from ..core.workers.job import Purpose
 from ..reasons import Reason
 from . import activities
 

@@ -8,8 +8,9 @@ import tempfile
 import unittest
 from unittest import mock
 
+from comfyui.checking import state as checking_state
+from comfyui.checking import store
 from comfyui.lookahead.core.workers.job import Purpose
-from comfyui.lookahead.driver import stored_proofs
 from comfyui.lookahead.driver.planning import version_keys
 from comfyui.lookahead.driver.planning.functions import Executed
 from comfyui.lookahead.driver.processes import guest_versions, repeats
@@ -25,7 +26,8 @@ def execute(*lines):
 
 
 def restart():
-    return guest_versions.GuestVersions(mock.Mock(), stored_proofs.Store())
+    checking_state.stores = store.Stores()
+    return guest_versions.GuestVersions(mock.Mock(), store.StoredProofs())
 
 
 class StoredProofs(unittest.TestCase):
@@ -36,10 +38,10 @@ class StoredProofs(unittest.TestCase):
         self.enterContext(mock.patch.object(version_keys, "digest_numbers", return_value={}))
         self.enterContext(mock.patch.object(repeats, "find_difference", return_value=""))
         self.enterContext(mock.patch.object(guest_versions, "log"))
-        self.job = mock.Mock(spec_set=["gpu", "has_equal_gpu", "has_output_plan", "own_plan", "plan", "purpose"])
+        self.job = mock.Mock(spec_set=["gpu", "has_equal_gpu", "own_plan", "plan", "purpose"])
         self.job.configure_mock(has_equal_gpu=False, purpose=mock.Mock(spec=Purpose))
         self.job.plan.configure_mock(version_key=KEY, missing_files=())
-        self.job.own_plan.loaders = {"sampler": frozenset()}
+        self.job.own_plan.samplers = {"sampler"}
 
     def repeat(self, *lines):
         """Returns the summary of a repeat's failure, or ""."""
@@ -55,7 +57,7 @@ class StoredProofs(unittest.TestCase):
 
     def test_a_proof_without_lines_is_repeated(self):
         for suffix in ("", " within rounding"):
-            stored_proofs.Store().add(graph.digest(["own", "other"]) + suffix, "workflow")
+            store.StoredProofs().add(graph.digest(["own", "other"]) + suffix, "workflow")
         self.assertFalse(restart().admits(self.job, *SOURCES))
         self.assertEqual(self.repeat(1), "")
         self.assertTrue(restart().admits(self.job, *SOURCES))

@@ -11,9 +11,10 @@ import unittest
 from unittest import mock
 
 from comfyui.checking import store
+from comfyui.farm import digests
 from comfyui.gain import baselines
 from comfyui.host import user_settings
-from comfyui.lookahead.driver import settings, stored_origins, stored_proofs, stored_times
+from comfyui.lookahead.driver import settings, stored_origins, stored_times
 from comfyui.prompts import graph
 from comfyui.setup import marker
 
@@ -80,7 +81,7 @@ class ReleasedFiles(unittest.TestCase):
                 self.install(files)
                 checks = store.Store(str(self.user / store.FILE))
                 checks.record(*checks.list_outcomes())
-                self.assertEqual(self.load(store.FILE), {"version": 1, **files[store.FILE]})
+                self.assertEqual(self.load(store.FILE), {"version": 1, "proofs": [], **files[store.FILE]})
 
     def test_bare_baselines_outlast_the_next_write(self):
         self.install({baselines.FILE.name: {graph.digest([baselines.describe_setup(), "old"]): 2.5}})
@@ -89,7 +90,22 @@ class ReleasedFiles(unittest.TestCase):
         times.save()
         self.assertEqual(list(map(baselines.Baselines().find, ("old", "new"))), [2.5, 1.5])
 
-    def test_bare_proofs_outlast_the_next_write(self):
-        self.install({stored_proofs.FILE.name: [["pair", "old"]]})
-        stored_proofs.Store().add("pair", "new")
-        self.assertEqual(stored_proofs.Store().list_keys("pair"), {"old", "new"})
+    def test_proofs_join_the_exclusions_and_overrides_in_one_file(self):
+        (released,) = RELEASED["1a1024b"][store.FILE]["outcomes"]
+        failures = [{**released, "model": str(each), "has_passed": False, "is_overridden": each} for each in (0, 1)]
+        for proofs in ([["pair", "old"]], {"version": 1, "proofs": [["pair", "old"]]}):
+            for outcomes in (failures, []):
+                checks = {store.FILE: {"outcomes": outcomes}} if outcomes else {}
+                self.install({"distorch-versions.json": proofs, **checks})
+                store.StoredProofs().add("pair", "new")
+                merged = {"version": 1, "outcomes": outcomes, "proofs": [["pair", "old"], ["pair", "new"]]}
+                self.assertEqual(self.load(store.FILE), merged)
+                store.StoredProofs().remove(["pair"], ["old"])
+                self.assertEqual(store.Store(str(self.user / store.FILE)).list_proofs(), [("pair", "new")])
+
+    def test_bare_digests_spare_the_reading_of_a_model(self):
+        self.install({"model": 1})
+        path = str(self.user / "model")
+        (self.user / digests.FILE.name).write_text(json.dumps({path: [*digests.read_version(path), "stored"]}))
+        self.enterContext(mock.patch.object(digests, "find_files", return_value={"vae": path}))
+        self.assertEqual(digests.DigestCache().describe(["model"], 60), {"model": {"vae": "stored"}})

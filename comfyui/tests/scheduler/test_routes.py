@@ -22,6 +22,7 @@ from comfyui.lookahead.core.placement.origins import Origin, StoredOrigins
 from comfyui.lookahead.core.placement.routes import Cause, Engine
 from comfyui.lookahead.core.queued import Held
 from comfyui.lookahead.core.retries.failures import Failure
+from comfyui.lookahead.core.retries.proofs import Reference
 from comfyui.lookahead.core.timing import forecast, route_times
 from comfyui.lookahead.core.timing.estimates import TOGETHER, Estimate, Estimates
 from comfyui.lookahead.core.timing.forecast import HERE
@@ -157,7 +158,7 @@ class SplitModels(Routes):
     def test_a_faster_agent_gets_no_image_and_the_tab_names_the_choice(self):
         self.expect_times(26, 4, 3)
         self.assertEqual(self.run_images(3), [HERE] * 3)
-        self.assertRegex(self.preview()["reason"], "^Only distorch's agent .* on attic .* choose that GPU in the menu")
+        self.assertRegex(self.preview()["reason"], "^attic cannot run it with .* choose that GPU in the menu")
         self.enqueue(self.prompts(3))
         self.assertEqual(self.reach_turn().place, HERE)
 
@@ -183,7 +184,9 @@ class SplitModels(Routes):
     def test_a_gpu_without_a_worker_gets_no_job_of_any_kind(self):
         self.configure(prepares_next=True)
         self.run_slow_large_image()
-        self.facts["checks"] = [events.Check(ATTIC, self.state.latest, "a model")]
+        reference = Reference(self.state.latest, None, frozenset(["sampler"]), is_complete=False)
+        self.post(events.ReferenceMade(reference))
+        self.facts["unchecked"] = events.Unchecked(reference, frozenset([ATTIC]), 0)
         self.preview(self.prompt(1, **OTHER_MODEL))
         self.wait(10)
         self.enqueue(self.prompts(6))
@@ -515,9 +518,9 @@ class Menu(Routes):
 
 
 class Memory(Routes):
-    def exhaust(self, obstacle="", agent_obstacle=""):
+    def exhaust(self, obstacle="", node=""):
         """Returns the core's reply. If that is a route, the prompt restarts there."""
-        reply = self.await_route(lambda waited: events.MemoryExhausted(obstacle, waited, agent_obstacle))
+        reply = self.await_route(lambda waited: events.MemoryExhausted(obstacle, waited, node))
         if isinstance(reply, actions.RouteChosen):
             self.post(events.PromptRestarted(self.state.running.item, reply.route))
             self.await_turn()
@@ -573,9 +576,9 @@ class Memory(Routes):
         self.end(is_success=False)
         self.assertEqual(self.run_image(), ATTIC)
 
-    def test_an_agent_gets_no_node_that_only_a_child_can_compute(self):
+    def test_no_route_takes_a_node_that_runs_only_in_comfyui(self):
         self.reach_turn()
-        self.assertIn("it needs ComfyUI's loader", self.exhaust(agent_obstacle="it needs ComfyUI's loader").text)
+        self.assertIn("node save (Save) runs only in ComfyUI", self.exhaust(node="save").text)
 
     def test_a_model_beyond_each_pc_is_split_and_waits_for_a_lost_pc(self):
         too_large = Estimate(0, obstacle="it needs 60 GiB")

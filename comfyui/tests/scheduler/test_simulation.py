@@ -130,7 +130,7 @@ class Faults(unittest.TestCase):
         world = scenes.make_world("guest", 1.0)
         run(world, "first", [MODEL] * 6)
         world.post(events.GuestVersionRead(scenes.OTHER_GPU, None))
-        world.post(events.ReferenceMade(world.scheduler.state.latest, "digests"))  # No guest needs it.
+        world.post(events.ReplacementsRead(scenes.OTHER_GPU, None))
         world.children.crash(world.find_gpu(scenes.OTHER_GPU))
         world.settings = dataclasses.replace(world.settings, route=options.ALL_TOGETHER)
         run(world, "shared", [MODEL])

@@ -310,8 +310,8 @@ class Children:
             while True:
                 yield HEARTBEAT_SECONDS / 10, active
         if job.purpose is Purpose.CHECK:
-            yield steps[0], events.CheckAnswered(job.id)
-            world.checks[job.subject] = None
+            yield steps[0], active
+            world.checked.add((job.gpu, prompt.model))
             return
         for done, seconds in enumerate(steps if SAMPLER not in job.cut.sent else (), 1):
             yield seconds, events.JobStepped(job.id, SAMPLER, done, len(steps))

@@ -11,7 +11,6 @@ from comfyui.lookahead.core.gpus import Household
 from comfyui.lookahead.core.placement.routes import Cause, Engine
 from comfyui.lookahead.core.timing.estimates import TOGETHER
 from comfyui.lookahead.core.timing.forecast import HERE
-from comfyui.lookahead.core.workers.job import Purpose
 
 from .workflows import SAMPLER
 

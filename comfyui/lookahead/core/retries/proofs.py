@@ -83,7 +83,6 @@ class Reference:
     results: object  # Of its nodes. Only the driver reads them.
     nodes: frozenset[str]  # A spot check compares these.
     is_complete: bool  # It has all results, as a worker with other code needs them.
-    tried: set[str] = dataclasses.field(default_factory=set)  # The GPUs whose check of it has ended.
 
 
 class Proofs:
@@ -91,6 +90,7 @@ class Proofs:
         self.needs_built_in_check = False  # See events.Tick.
         self.reference: Reference | None = None
         self.unchecked: frozenset[str] = frozenset()  # The GPUs that are due for a spot check of the reference.
+        self.ended_checks = 0  # The number of repeats so far. It outdates a reading of those GPUs.
         self.versions: dict[str, GuestVersion] = {}  # By GPU: those of the guests with other sources of ComfyUI.
         self.replacements: dict[str, Replacements] = {}  # By GPU.
         # By GPU: results of Replacements.name_proof. They are not stored, because no digest covers a pack's sources.

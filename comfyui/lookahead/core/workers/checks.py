@@ -101,7 +101,7 @@ def has_reference(state: State, plan: Plan, is_complete: bool) -> bool:
     kept = state.proofs.reference
     if kept is None or is_complete and (not kept.is_complete or state.proofs.replacements):
         return False
-    return (kept.item.plan.version_key, kept.item.plan.files) == (plan.version_key, plan.files)
+    return len({(each.version_key, each.structure, each.weights) for each in (kept.item.plan, plan)}) == 1
 
 
 def keep_reference(state: State, event: events.ReferenceMade) -> None:
@@ -110,14 +110,15 @@ def keep_reference(state: State, event: events.ReferenceMade) -> None:
 
 
 def note_unchecked(state: State, unchecked: events.Unchecked | None) -> None:
-    """Frees a reference that no GPU needs, because it can hold a decoded video."""
+    """Also frees a complete reference that no GPU needs, because it can hold a decoded video."""
     reference = state.proofs.reference
     if reference is None or unchecked is None or unchecked.reference is not reference:
         return
-    state.proofs.unchecked = unchecked.gpus - reference.tried
+    if unchecked.ended_checks == state.proofs.ended_checks:
+        state.proofs.unchecked = unchecked.gpus
     is_outdated = state.latest is None or reference.item.plan.files != state.latest.plan.files
-    is_needed = state.proofs.unchecked or reference.is_complete and needs_proof(state, reference.item.plan)
-    if state.is_comfyui_idle and (is_outdated or not is_needed):  # An earlier workflow would evict the latest one.
+    is_spent = reference.is_complete and not unchecked.gpus and not needs_proof(state, reference.item.plan)
+    if state.is_comfyui_idle and (is_outdated or is_spent):  # An earlier workflow would evict the latest one.
         state.proofs.reference = None
 
 
@@ -208,9 +209,7 @@ def conclude(state: State, job: Job) -> None:
 
 def _end_repeat(state: State, job: Job, failure: str) -> None:
     """After a failure, the next prompt that ComfyUI computes allows another attempt at a proof."""
-    if job.reference is None:
-        return
-    job.reference.tried.add(job.gpu)
+    state.proofs.ended_checks += 1
     state.proofs.unchecked -= {job.gpu}
     if job.is_proof and (failure or filters.lacks_only_proof(state, job.plan, job.gpu)):
         state.proofs.reference = None

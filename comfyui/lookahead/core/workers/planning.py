@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import math
 
+from ....prompts.plan import NO_JOB
+from ....prompts.refusals import Obstacle
 from ...reasons import Reason
 from .. import events
 from ..actions import FollowCopies, FreeCluster, FreeGPU, SaveTimes, SharePinnedRAM, TickAfter
@@ -15,7 +17,7 @@ from ..placement import choices, inputs, route_events
 from ..retries import backoffs, stalls
 from ..state import State
 from ..timing.pace import Loaded
-from . import child_events, checks, lifetimes, ownership, preloads
+from . import checks, child_events, lifetimes, ownership, preloads
 from .pool import Child
 from .worker import Stage
 
@@ -38,6 +40,7 @@ def plan(state: State, tick: events.Tick) -> None:
     stalls.measure_guest_starts(state, tick.starting_guests)
     for gpu in stalls.list_late_guests(state):
         child_events.apply_loss(state, state.pool.kill_starting_guest(state.now, state.pool.find_worker(gpu)))
+    stalls.stop_stalled_split_model(state)
     checks.cancel_unwanted(state)
     checks.note_unchecked(state, tick.unchecked)
     lifetimes.forget_agents_models(state)
@@ -105,7 +108,8 @@ def _report_obstacle(state: State) -> None:
     elif refused and has_spare:
         state.notes.report(Reason.QUEUE_STAYS(cause=refused))
     elif left_out and has_spare:
-        state.notes.report(Reason.QUEUE_STAYS_IN_PART(cause=left_out))
+        if left_out.obstacle is not Obstacle.FAILS_IN_CHILD or not state.notes.latest:  # That note has the error.
+            state.notes.report(Reason.QUEUE_STAYS_IN_PART(cause=left_out))
     elif skipped and state.queue_length and (has_spare or state.settings.uses_other_gpus):
         state.notes.report(Reason.NO_EARLY_INPUT(cause=skipped))
 
@@ -188,9 +192,7 @@ def _find_child_due_for_process(state: State, tick: events.Tick) -> Child | None
     if tick.ram_shortage or not state.pool.may_start():
         return None
     idle = (child for child in children if child.is_idle and state.may_serve(preview, child.gpu))
-    return next(
-        (child for child in idle if (job := state.find_job(preview.plan, child.gpu)) and job.guest_inputs), None
-    )
+    return next((child for child in idle if (state.find_job(preview.plan, child.gpu) or NO_JOB).guest_inputs), None)
 
 
 def _start_late_process(state: State, tick: events.Tick, child: Child) -> None:

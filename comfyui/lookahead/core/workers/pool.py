@@ -29,7 +29,7 @@ from ..retries import backoffs, failures
 from ..retries.backoffs import Attempt, Backoffs, Scope
 from ..retries.failures import Failure
 from ..timing.pace import Loaded
-from .job import Job, Phase, Purpose
+from .job import Job, Phase
 from .worker import Stage, Trigger, Worker
 
 IDLE_SECONDS = 3600.0  # The children stay this long after the last prompt or use of the page.

@@ -47,7 +47,7 @@ def make_prompt(request: JobRequest, plan: JobPlan, data: Mapping[str, str]) -> 
     """Returns the nodes that a guest gets. data has the digests of the outputs of the nodes that have run here."""
     prompt = request["prompt"]
     sources = {source for value in prompt.values() for source, _ in graph.links(value).values()}
-    # A check's job also keeps the nodes that it does not run, so that their models stay in the guest's cache.
+    # A spot check also keeps the nodes that it does not run, so that their models stay in the guest's cache.
     last_nodes = [*request["targets"], *(node for node in prompt if node not in sources)]
     nodes = {}
     for node in graph.ancestors(prompt, last_nodes, plan.guest_inputs.__contains__):
