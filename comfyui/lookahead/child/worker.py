@@ -25,7 +25,6 @@ import nodes
 from ... import boundary, sharing
 from ...host import file_stamps, running_prompt, values
 from ...prompts import graph, plan
-from .. import state as lookahead_state
 from ..calls import interception
 from ..core.retries import failures
 from ..driver.hardware import memory

@@ -18,6 +18,7 @@ from ..core.queued import Outputs, Queued
 from ..core.retries.proofs import Reference
 from ..core.state import State
 from ..core.workers import checks
+from ..driver.guard import logging_errors
 from ..driver.job_data import answers
 from ..driver.planning import files
 from ..driver.processes import repeats
@@ -65,9 +66,10 @@ class ReferenceRecorder:
             models.append(self._dispatcher.checks.describe_model(patcher, conditions, options))
 
         value, steps = first_steps.record(call, self._is_complete, describe_model)
-        if values.is_data([steps, value]) and self._reserve([steps, value] if self._is_complete else steps):
+        with logging_errors():
             kept = [[part.to("cpu", copy=True) for part in keys.list_parts(value)]] if self._is_complete else []
-            self._samplings[node] = OwnResult([*kept], steps, next(iter(models), None))
+            if self._reserve([steps, kept]):
+                self._samplings[node] = OwnResult([*kept], steps, next(iter(models), None))
         return value
 
     def finish(self, computed: Set[str], find_outputs: Callable[[str], Outputs | None]) -> None:

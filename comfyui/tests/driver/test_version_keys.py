@@ -14,9 +14,9 @@ from unittest import mock
 import execution
 import nodes
 
+from comfyui.checking import store
 from comfyui.lookahead.child import guest_defaults
 from comfyui.lookahead.core.retries.proofs import omit_numbers
-from comfyui.checking import store
 from comfyui.lookahead.driver.planning import functions, version_keys
 from comfyui.lookahead.driver.processes import guest_versions
 from comfyui.lookahead.protocol import guest

@@ -15,7 +15,6 @@ from ..state import State
 from ..timing.forecast import HERE
 from ..timing.pace import Pace
 from ..workers import jobs, planning
-from ..workers.job import Purpose
 from .backoffs import Attempt, Scope
 
 REASON = Reason.INTERNAL_ERROR()
