@@ -31,7 +31,7 @@ from ..lookahead.executor.turn import Turn
 from ..node_classes import quality_report
 from ..prompts import graph
 from ..prompts.plan import Mode
-from . import automatic, references, store, workflow_direct
+from . import references, store, workflow_direct
 from . import workflow_measures as measures
 from .workflow_plan import Repetition, choose_repetition
 from .workflow_rendering import Rendering
@@ -39,6 +39,7 @@ from .workflow_results import Result, Row
 from .workflow_verdict import LOCAL, SHARED
 
 log = logging.getLogger("distorch")
+DIRECT_SUFFIX = " direct"  # of a stored revision, because a worker's check says nothing about the agent
 
 
 class _Rendered(NamedTuple):
@@ -207,9 +208,7 @@ class CheckTurn(Turn):
             raise comfy.model_management.InterruptProcessingException
         names = {node: found.plan.movable[node].name for node in found.list_model_loaders()}
         if data is not None:
-            models = {
-                name: references.identify_file(name)[0].revision + automatic.DIRECT_SUFFIX for name in names.values()
-            }
+            models = {name: references.identify_file(name).revision + DIRECT_SUFFIX for name in names.values()}
             return _Rendered(*workflow_direct.read_result(found, data), models, [data.job.gpu], [])
         place = gpu.name if gpu else ""
         rendering = self._active = Rendering(found, place)

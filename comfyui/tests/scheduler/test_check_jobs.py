@@ -21,9 +21,11 @@ from comfyui.lookahead.core.workers.job import Purpose
 from comfyui.lookahead.driver.effects import Effects
 from comfyui.lookahead.driver.job_data.preparation import JobData
 from comfyui.lookahead.driver.planning import files
+from comfyui.lookahead.driver.planning.plans import Entry
 from comfyui.lookahead.driver.processes.repeats import OwnResult, OwnResults, Repeat
 from comfyui.lookahead.outputs import replaced_code
 from comfyui.lookahead.view import health
+from comfyui.prompts import graph
 
 X = torch.zeros(4)
 IMAGE = torch.full((1, 2, 2, 3), 0.5)
@@ -64,11 +66,9 @@ class WithChecker(Script):
             self.checker.note_failure(action.job, action.note)
 
     def offer(self, setup=1.0, other_cause="", has_rounded_guidance=False, code=None, **fields):
-        """Does what ReferenceRecorder does for a prompt with a guidance value, and returns whether it was kept."""
-        guided = node("FluxGuidance", conditioning=["text", 0], guidance=setup)
-        entry = self.prompt(self.now, guided=guided, sampler=sampler(positive=["guided", 0]))
-        self.now += 1
-        item = self.find_item(entry._replace(id=f"at {self.now}"))
+        """Does what ReferenceRecorder does for a prompt with a LoRA's strength, and returns whether it was kept."""
+        lora = node("LoraLoader", model=["model", 0], clip=["clip", 0], lora_name="a", strength_model=setup)
+        item = self.make_item(self.prompt(0, lora=lora, sampler=sampler(model=["lora", 0])))
         is_complete = checks.needs_proof(self.state, item.plan)
         if is_wanted := self.checker.note_workflow(item) or is_complete:
             model = model_changes.OwnModel(object, other_cause, has_rounded_guidance, rounding.Arithmetic(), 1)
@@ -78,6 +78,9 @@ class WithChecker(Script):
             self.post(events.ReferenceMade(Reference(item, own, frozenset(nodes), is_complete)))
         self.tick()
         return is_wanted
+
+    def make_item(self, prompt):
+        return self.find_item(Entry(0, graph.digest([prompt, self.identify.return_value]), prompt, {}, ["save"]))
 
     def answer(self, error=0.0, image=IMAGE, latent=X, **changes):
         """Ends the running check with the results of its worker."""
@@ -214,23 +217,23 @@ class OtherFunctions(WithChecker):
     def setUp(self):
         super().setUp()
         self.offer(code=SAMPLE)
-        self.plan = self.job.plan
+        self.item, self.plan = self.job.item, self.job.plan
         self.answer()
 
     def may_take(self, **changes):
-        plan = self.find_item(self.prompt(99, **{**self.plan.prompt, **changes})).plan
+        plan = self.make_item({**self.item.prompt, **changes}).plan
         return self.state.has_worker(plan, self.GPU.name)
 
     def test_a_spot_check_reveals_them_and_a_proof_covers_only_its_numbers(self):
         self.assertIn("has replaced comfy.sample.sample", self.state.explain_no_worker(self.plan, self.GPU.name))
         self.offer(code=SAMPLE)
         self.answer()
-        self.assertTrue(self.may_take(sampler=sampler(positive=["guided", 0], seed=7)))
-        self.assertFalse(self.may_take(sampler=sampler(positive=["guided", 0], cfg=7)))
+        self.assertTrue(self.may_take(sampler=sampler(model=["lora", 0], seed=7)))
+        self.assertFalse(self.may_take(sampler=sampler(model=["lora", 0], cfg=7)))
 
     def test_a_function_that_may_read_texts_is_proven_only_for_one_text(self):
         text = node("CLIPTextEncode", clip=["clip", 0], text="a BREAK b")
-        other = self.find_item(self.prompt(99, **{**self.plan.prompt, "text": text})).plan
+        other = self.make_item({**self.item.prompt, "text": text}).plan
         for label, count in (("comfy.sample.sample", 1), ("comfy.sd1_clip.SDTokenizer.tokenize_with_weights", 2)):
             found = replaced_code.compare({label: "a pack's"}, {})
             self.assertEqual(len({found.name_proof(plan, self.GPU.worker_kind) for plan in (self.plan, other)}), count)
