@@ -39,6 +39,7 @@ from .workflow_results import Result, Row
 from .workflow_verdict import LOCAL, SHARED
 
 log = logging.getLogger("distorch")
+
 DIRECT_SUFFIX = " direct"  # of a stored revision, because a worker's check says nothing about the agent
 
 

@@ -124,7 +124,8 @@ def _keeping_forward(call: Call, steps: FirstSteps, on_forward: OnForward | None
 def _copy_forward(
     call: Call, steps: FirstSteps, on_forward: OnForward | None, arguments: tuple[Any, ...], outputs: list[Any]
 ) -> None:
-    (model, conds, x, sigma, options), guider = arguments, call.args[0]
+    model, conds, x, sigma, options = arguments
+    guider = call.args[0]
     patcher = guider.model_patcher
     if model is not patcher.model or x.numel() * x.element_size() > MAX_LATENT_BYTES:
         return

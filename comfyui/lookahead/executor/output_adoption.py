@@ -183,7 +183,8 @@ class OutputAdoption(JobReader):
 
     def _compare_code(self, of_child: results.Conditions) -> None:
         """Accepts other replaced functions only from a worker that has repeated this workflow with them."""
-        job, own = self._job, self._tracer.code.describe()
+        job = self._job
+        own = self._tracer.code.describe()
         if not (label := results.find_difference(own, of_child["code"])):
             return
         cause = f"{label}, which differs between ComfyUI and the child process"

@@ -56,7 +56,8 @@ class Replacements(NamedTuple):
 
         It returns "" if no check can cover the plan, because an impure node supplies such a value.
         """
-        job, covered = plan.find_job(worker), plan.find_job(WorkerKind.CONSENTING)
+        job = plan.find_job(worker)
+        covered = plan.find_job(WorkerKind.CONSENTING)
         if job is None or covered is None or not plan.version_key:
             return ""
         constants = []

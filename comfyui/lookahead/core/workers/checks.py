@@ -142,7 +142,8 @@ def list_due_repeats(state: State) -> list[str]:
 
 
 def _find_due_reference(state: State) -> Reference | None:
-    reference, latest = state.proofs.reference, state.latest
+    reference = state.proofs.reference
+    latest = state.latest
     is_current = reference is not None and latest is not None and reference.item.plan.files == latest.plan.files
     return reference if is_current and _is_all_idle(state) else None
 

@@ -128,7 +128,8 @@ def _explain_unproven(job: Job, repeat: Repeat, found: list[Replacements]) -> st
     labels = {label for each in found for label in each.labels}
     for node, own in read_own(job).nodes.items():
         if job.tries_steps and own.first_steps is not None and node in repeat.nodes:
-            result, reached = repeat.nodes[node], own.first_steps["replaced"]
+            result = repeat.nodes[node]
+            reached = own.first_steps["replaced"]
             steps = result["first_steps"]
             has_equal_steps = reached is not None and reached == steps.get("replaced") and labels.isdisjoint(reached)
             returns_sampling = own.returns_sampling and _returns(result["outputs"], steps["arguments"]["latent_image"])
