@@ -8,6 +8,7 @@ import os
 import tempfile
 from unittest import mock
 
+import nodes
 import torch
 from prompts import node, sampler
 from scripted import SECOND_GPU, Script, make_gpu, node_error
@@ -32,6 +33,17 @@ IMAGE = torch.full((1, 2, 2, 3), 0.5)
 SAMPLE = {"comfy.sample.sample": "a pack's"}  # See ReplacedCode.describe.
 
 
+class LoraLoader:
+    @classmethod
+    def INPUT_TYPES(cls):
+        return {"required": {"strength_model": ("FLOAT",)}}
+
+
+def add_lora(strength):
+    lora = node("LoraLoader", model=["model", 0], clip=["clip", 0], lora_name="a", strength_model=strength)
+    return {"lora": lora, "sampler": sampler(model=["lora", 0])}
+
+
 def make_steps(error=0.0, replaced=(), **changes):
     denoised = torch.ones(4) * (torch.nan if error is None else 1 + error)
     forward = {"x": X, "sigma": torch.ones(1), "denoised": [denoised], "shapes": [], "model": "", "conditions": ""}
@@ -49,9 +61,10 @@ class WithChecker(Script):
         self.stamp = self.enterContext(mock.patch.object(files, "stamp", return_value={}))
         self.identify = self.enterContext(mock.patch.object(files, "identify", return_value=[]))
         self.replaced_code = self.enterContext(mock.patch.object(model_changes, "find_replaced_code", return_value=""))
+        self.enterContext(mock.patch.dict(nodes.NODE_CLASS_MAPPINGS, LoraLoader=LoraLoader))
         self.checker = automatic.Checker()
         self.effects = Effects(self.post, None, None, None, None, self.checker)
-        self.warm_up()
+        self.warm_up(**add_lora(1.0))
 
     def read_cluster(self):
         proofs = self.state.proofs
@@ -67,15 +80,14 @@ class WithChecker(Script):
 
     def offer(self, setup=1.0, other_cause="", has_rounded_guidance=False, code=None, **fields):
         """Does what ReferenceRecorder does for a prompt with a LoRA's strength, and returns whether it was kept."""
-        lora = node("LoraLoader", model=["model", 0], clip=["clip", 0], lora_name="a", strength_model=setup)
-        item = self.make_item(self.prompt(0, lora=lora, sampler=sampler(model=["lora", 0])))
+        item = self.make_item(self.prompt(0, **add_lora(setup)))
         is_complete = checks.needs_proof(self.state, item.plan)
         if is_wanted := self.checker.note_workflow(item) or is_complete:
             model = model_changes.OwnModel(object, other_cause, has_rounded_guidance, rounding.Arithmetic(), 1)
             sampled = OwnResult([[{"samples": X}]], make_steps(), model, returns_sampling=True)._replace(**fields)
-            nodes = {"sampler": sampled, "decode": OwnResult([[IMAGE]], None)}
-            own = OwnResults(nodes, code or {}, dict.fromkeys(item.prompt, self.stamp.return_value))
-            self.post(events.ReferenceMade(Reference(item, own, frozenset(nodes), is_complete)))
+            results = {"sampler": sampled, "decode": OwnResult([[IMAGE]], None)}
+            own = OwnResults(results, code or {}, dict.fromkeys(item.prompt, self.stamp.return_value))
+            self.post(events.ReferenceMade(Reference(item, own, frozenset(results), is_complete)))
         self.tick()
         return is_wanted
 
