@@ -20,6 +20,7 @@ from ..core.gpus import GPU
 from ..core.timing.estimates import Estimates
 from ..core.timing.pace import Change
 from ..core.workers.job import Job
+from ..outputs.replaced_code import ReplacedCode
 from . import stored_origins, stored_times
 from .checks import Checks
 from .hardware import estimates, memory
@@ -53,6 +54,7 @@ class Effects:
         # It gets each new check with the built-in prompt, and returns whether it takes over the job's results.
         self.accompany_readiness: Callable[[JobData], bool] = lambda _: False
         self.needs_built_in_check = False  # See events.Tick.
+        self.replaced_code = ReplacedCode()  # For the references. Only ComfyUI's execution thread uses it.
         self.budget = memory.Budget()
         self.children = Children(post, self.jobs, self.budget, checks)
         self.guests = Guests(post, self.children, read_gpus, checks.proofs)

@@ -23,7 +23,6 @@ from ..driver.job_data import answers
 from ..driver.planning import files
 from ..driver.processes import repeats
 from ..driver.processes.repeats import OwnResult
-from ..outputs.replaced_code import ReplacedCode
 
 if TYPE_CHECKING:
     from ..driver.dispatcher import Dispatcher
@@ -36,16 +35,15 @@ CODERS = ("CLIPTextEncode", "VAEDecode", "VAEDecodeTiled")
 class ReferenceRecorder:
     """It follows one prompt that ComfyUI computes alone. It copies only the first steps, and shares the outputs."""
 
-    def __init__(self, dispatcher: Dispatcher, item: Queued, code: ReplacedCode, is_complete: bool) -> None:
+    def __init__(self, dispatcher: Dispatcher, item: Queued, is_complete: bool) -> None:
         self._dispatcher = dispatcher
         self._item = item
-        self._code = code
         self._is_complete = is_complete
         self._free_bytes = answers.MAX_BYTES if is_complete else MAX_SPOT_CHECK_BYTES
         self._samplings: dict[str, OwnResult] = {}  # By node: its first sampling, whose value stands for the outputs.
 
     @classmethod
-    def begin(cls, dispatcher: Dispatcher, item: Queued, code: ReplacedCode) -> ReferenceRecorder | None:
+    def begin(cls, dispatcher: Dispatcher, item: Queued) -> ReferenceRecorder | None:
         """Returns None if no worker needs this prompt."""
 
         def read(state: State) -> tuple[bool, bool]:
@@ -55,7 +53,7 @@ class ReferenceRecorder:
 
         needs_proof, is_wanted = dispatcher.query(read)
         is_unchecked = dispatcher.checks.note_workflow(item)
-        return cls(dispatcher, item, code, needs_proof) if is_wanted and (needs_proof or is_unchecked) else None
+        return cls(dispatcher, item, needs_proof) if is_wanted and (needs_proof or is_unchecked) else None
 
     def handle(self, node: str, call: Call) -> Any:
         if call.method != keys.SAMPLING or node in self._samplings or self._free_bytes <= 0:
@@ -88,7 +86,7 @@ class ReferenceRecorder:
         nodes = frozenset(node for node in results if self._can_compare(node, results))
         if self._is_complete or nodes:
             stamps = {node: files.stamp(value) for node, value in planned.child_prompt.items()}
-            own = repeats.OwnResults(results, self._code.describe(), stamps)
+            own = repeats.OwnResults(results, self._dispatcher.effects.replaced_code.describe(), stamps)
             self._dispatcher.post(events.ReferenceMade(Reference(self._item, own, nodes, self._is_complete)))
 
     def _reserve(self, value: Any) -> bool:

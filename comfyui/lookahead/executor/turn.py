@@ -154,7 +154,7 @@ class Turn(progress.ProgressHandler):
                 self._shared[node] = SharedSampling(self._dispatcher, self._keys, self._tracer.variables, node, partner)
                 self._running.partners.add(partner.gpu)
             if placement is None and not self._shared:
-                self._reference = ReferenceRecorder.begin(self._dispatcher, self._item, self._tracer.code)
+                self._reference = ReferenceRecorder.begin(self._dispatcher, self._item)
         return prompt
 
     def _delegate(self, placement: Placement, data: JobData | None) -> None:
