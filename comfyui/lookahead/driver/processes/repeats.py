@@ -8,6 +8,7 @@ docs/design/direct-jobs.md explains the limits.
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
@@ -47,7 +48,8 @@ class OwnResult(NamedTuple):
     returns_sampling: bool = False  # Its first output is the value of that sampling.
 
 
-class OwnResults(NamedTuple):
+@dataclasses.dataclass(frozen=True)
+class OwnResults:
     """The value of Reference.results."""
 
     nodes: Mapping[str, OwnResult]
