@@ -199,9 +199,10 @@ class Checks(WithChecker):
         self.offer()
         self.end_job(node_error("out of memory"))
         self.assertEqual(self.read(), ("unchecked", 1))
-        self.assertIn("out of memory", self.read_tab()["gpus"][0]["engine_text"])
-        self.report(events.RetryRequested())
-        self.end_job()  # The worker first loads the models again.
+        self.assertIn("out of memory", self.describe()["lines"][0])
+        self.assertTrue(self.state.may_take(self.state.latest.plan, self.GPU.name))
+        self.checker.act(self.GPU.name, status.AGAIN)
+        self.tick()
         self.assertEqual(self.read(), ("unchecked", 2))
 
     def test_excluded_gpu_gets_no_job_until_the_override(self):

@@ -19,7 +19,7 @@ from ..actions import FailCheck
 from ..gpus import GPU
 from ..placement import filters
 from ..queued import Queued, list_held
-from ..retries import backoffs, proofs
+from ..retries import backoffs, failures, proofs
 from ..retries.backoffs import Attempt, Scope
 from ..retries.proofs import Reference
 from ..state import State
@@ -192,6 +192,12 @@ def postpone(state: State, job: Job, error: str) -> None:
     elif job.purpose is Purpose.CHECK:
         _end_repeat(state, job, Reason.CHECK_NOT_PREPARED(error=error))
     jobs.drop(state, job, "it could not be prepared")
+
+
+def may_have_caused_failure(job: Job) -> bool:
+    """Returns whether a node has failed in a spot check, whose shortened sampling no prompt's job has."""
+    is_spot_check = job.reference is not None and not job.is_proof
+    return is_spot_check and job.failure is not None and job.failure.stage == failures.NODE
 
 
 def conclude(state: State, job: Job) -> None:
