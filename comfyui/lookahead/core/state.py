@@ -39,8 +39,7 @@ class State:
     def __init__(self) -> None:
         self.now = 0.0
         self.outbox = Outbox()
-        # No backoff expires while the user is away, because a retry would start children that no prompt needs.
-        self.backoffs = Backoffs(lambda: self.last_use + IDLE_SECONDS if self.is_user_away else self.now)
+        self.backoffs = Backoffs(self._read_backoff_clock)
 
         # The plans of prompts depend on these.
         self.settings = Settings()
@@ -72,6 +71,7 @@ class State:
         # These describe the GPUs.
         self.household = Household()
         self.identities: dict[str, Identity] = {}  # By GPU, as of the latest reading that had it.
+        self.unused_gpus: set[str] = set()  # No prompt could use them at the latest tick.
         self.gpus_to_free: set[str] = set()  # They have been switched off, and may still hold models.
 
         # These describe the children and their jobs.
@@ -95,6 +95,10 @@ class State:
         self.notes = Notes(self.outbox)
         self.routing = Routing()
         self.switch = Switch(self.outbox, self.backoffs)
+
+    def _read_backoff_clock(self) -> float:
+        """No backoff expires while the user is away, because a retry would start children that no prompt needs."""
+        return self.last_use + IDLE_SECONDS if self.is_user_away else self.now
 
     # The following methods are about prompts.
 

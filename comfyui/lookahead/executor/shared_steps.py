@@ -15,7 +15,6 @@ import comfy.model_management
 import torch
 from comfy.patcher_extension import WrappersMP
 
-from ... import late
 from ...endpoint import state as endpoint_state
 from ...forwards.call_cache import Call
 from ...forwards.outcome import Outcome
@@ -284,4 +283,4 @@ class SharedSampling:
     def _show_outcome(self) -> None:
         endpoint_state.cluster.last_image = self._outcome.finish("", {}, self._step_count)
         log.info("distorch: %s", self._outcome.describe())
-        late.show(self._outcome.summarise())
+        self._outcome.show()

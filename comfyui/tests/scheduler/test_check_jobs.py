@@ -200,8 +200,9 @@ class Checks(WithChecker):
         self.end_job(node_error("out of memory"))
         self.assertEqual(self.read(), ("unchecked", 1))
         self.assertIn("out of memory", self.describe()["lines"][0])
-        self.assertTrue(self.state.may_take(self.state.latest.plan, self.GPU.name))
-        self.checker.act(self.GPU.name, status.AGAIN)
+        self.assertTrue(self.state.has_worker(self.state.latest.plan, self.GPU.name))
+        acts = [self.checker.act(self.GPU.name, action) for action in (status.USE, status.AGAIN)]
+        self.assertEqual(acts, [False, True])
         self.tick()
         self.assertEqual(self.read(), ("unchecked", 2))
 

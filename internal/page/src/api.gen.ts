@@ -848,7 +848,7 @@ export type Node = {
   address: string;
   /** its owner lets direct jobs use the nodes of all installed packs */
   allows_all_nodes?: boolean;
-  /** the further memory that Windows can commit now, if the node runs in the process of the answering coordinator */
+  /** the further memory that Windows can commit now, if the calling client has reported the node as one of its own machine */
   committable_bytes?: number;
   /** why the node cannot help: unreachable, paused, gpu_unused or other_protocol */
   condition?: string;
@@ -1827,6 +1827,8 @@ export type PlannerStage = "plan" | "splits" | "networks" | "upgrades";
 export type PromptEstimate = {
   /** To copy the missing files, to the slowest node. */
   copy_seconds: number;
+  /** The devices that compute the steps, as NODE/DEVICE. Only the estimates of agents have them. */
+  devices?: string[];
   /** To read the files from disk, on the slowest node. */
   load_seconds: number;
   /** A clause on why the prompt does not fit. If it is present, the times are 0. */

@@ -105,6 +105,9 @@ class Proofs:
     def prove(self, subject: object) -> None:
         self._proven.add(subject)
 
+    def revoke(self, gpu: Identity) -> None:
+        self._proven = {subject for subject in self._proven if not (isinstance(subject, tuple) and gpu in subject)}
+
     def revoke_all(self) -> None:
         self._proven = set()
 

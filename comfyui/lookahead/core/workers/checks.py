@@ -195,9 +195,9 @@ def postpone(state: State, job: Job, error: str) -> None:
 
 
 def may_have_caused_failure(job: Job) -> bool:
-    """Returns whether a node has failed in a spot check, whose shortened sampling no prompt's job has."""
+    """Returns whether a spot check has failed without a crash. A prompt's job, with whole samplings, may work."""
     is_spot_check = job.reference is not None and not job.is_proof
-    return is_spot_check and job.failure is not None and job.failure.stage == failures.NODE
+    return is_spot_check and job.failure is not None and job.failure.stage != failures.PROCESS
 
 
 def conclude(state: State, job: Job) -> None:

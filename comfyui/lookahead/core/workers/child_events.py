@@ -222,7 +222,7 @@ def _conclude(state: State, job: Job) -> None:
         return
     if job.phase is Phase.FINISHED and not state.explain_direct_backoff(job.plan, job.gpu):
         state.backoffs.forget(backoffs.identify_direct(None, job.gpu))
-        if job.purpose.is_for_prompt:
+        if job.purpose.is_for_prompt and not jobs.has_missed(state, job.plan, job.gpu):
             state.backoffs.forget(backoffs.identify_direct(job.plan, job.gpu))
     if (running := state.running) is not None and _should_repeat(running, job):
         running.has_repeated_job = True

@@ -49,14 +49,13 @@ def plan(state: State, tick: events.Tick) -> None:
     _report_obstacle(state)
     ownership.update(state)
     _resize_pool(state, tick)
-    early_copies = choices.list_early_copies(state)
     preloads.start_due(state)
     choices.start_jobs(state)
     checks.start_due(state)
     _free_unused_gpus(state)
     _tidy_after_queue(state)
     loading = [job.gpu for job in state.list_active_jobs() if job.is_loading or job.purpose.is_awaited]
-    state.outbox.add(FollowCopies(early_copies, loading))
+    state.outbox.add(FollowCopies(loading))
     state.outbox.add(TickAfter(_choose_interval(state)))
 
 
@@ -138,6 +137,7 @@ def _count_children(state: State, tick: events.Tick) -> int:
 def _resize_pool(state: State, tick: events.Tick) -> None:
     """Starts at most one process, so that the next tick sees the memory that remains."""
     pool = state.pool
+    lifetimes.retest_returned(state)
     wanted = _count_children(state, tick)
     if not wanted or state.is_user_away and not pool.may_start():
         lifetimes.stop_idle(state, tick)
