@@ -81,7 +81,7 @@ class ReferenceRecorder:
         for node in filter(adoptable.__contains__, plan.prompt):
             if (outputs := find_outputs(node)) is not None:
                 data = [listed if values.is_data(listed) else None for listed in outputs]
-                kept = data if self._reserve(data) else [None for _ in data]
+                kept: list[Any] = data if self._reserve(data) else [None] * len(data)
                 results[node] = repeats.describe_own(kept, self._samplings.get(node))
         nodes = frozenset(node for node in results if self._can_compare(node, results))
         if self._is_complete or nodes:

@@ -29,8 +29,10 @@ from comfyui.lookahead.core.placement.origins import StoredOrigins
 from comfyui.lookahead.core.queued import Held, Queued
 from comfyui.lookahead.core.records import File
 from comfyui.lookahead.core.retries.failures import Failure
+from comfyui.lookahead.core.retries.proofs import Reference
 from comfyui.lookahead.core.timing.estimates import TOGETHER
 from comfyui.lookahead.driver import event_log
+from comfyui.lookahead.driver.processes.repeats import OwnResult, OwnResults
 
 UUID = "GPU-8f3a6c1e-4b2d-4e6f-9a1c-123456789012"
 
@@ -139,10 +141,13 @@ class Log(unittest.TestCase):
         tensor = torch.ones(1)
         reference = weakref.ref(tensor)
         self.log.step(1.0, events.OutputsHeld({"digest": Held([[tensor]], None, {"image": [tensor]})}))
-        self.log.step(1.0, events.Tick(checks=[events.Check("attic", self.core.state.running.item, [tensor])]))
+        results = OwnResults({"decode": OwnResult([[tensor]], None)}, {}, {})
+        self.log.step(1.0, events.ReferenceMade(Reference(self.core.state.running.item, results, frozenset(), False)))
+        self.log.step(1.0, events.Tick(unchecked=events.Unchecked(self.core.state.proofs.reference, frozenset(), 0)))
         self.tick(5)
         self.core.state.held = {}
-        del tensor
+        self.core.state.proofs.reference = None
+        del tensor, results
         gc.collect()
         self.assertIsNone(reference())
 
