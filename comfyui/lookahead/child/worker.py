@@ -25,7 +25,6 @@ import nodes
 from ... import boundary, sharing
 from ...host import file_stamps, running_prompt, values
 from ...prompts import graph, plan
-from .. import state as lookahead_state
 from ..calls import interception
 from ..core.retries import failures
 from ..driver.hardware import memory
@@ -100,7 +99,6 @@ class Worker:
         self._executor = adapter.create_executor(self._server)
         nodes.NODE_CLASS_MAPPINGS[plan.INPUT_NODE] = stand_ins.make_input_node(lambda digest: self._inputs[digest])
         nodes.NODE_CLASS_MAPPINGS[plan.PRELOAD_NODE] = stand_ins.Preload
-        nodes.NODE_CLASS_MAPPINGS.update(lookahead_state.make_check_nodes(self._report_check))
         nodes.NODE_CLASS_MAPPINGS.update(readiness_job.NODE_CLASSES)
         if setup["owns_gpu"]:
             own_gpu.install()
@@ -279,11 +277,6 @@ class Worker:
 
     def report(self, message: messages.FromChild | messages.GuestReady, data: bytes = b"") -> None:
         self._sender.send(message, data)
-
-    def _report_check(self, relative_error: float | None, other_cause: str) -> None:
-        self.report(
-            {"type": "repeated", "id": self._job_id, "relative_error": relative_error, "other_cause": other_cause}
-        )
 
     def _read(self, inbox: Inbox, jobs: queue.SimpleQueue[Any]) -> None:
         inputs: dict[str, bytes] = {}

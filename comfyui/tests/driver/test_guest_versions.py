@@ -8,11 +8,12 @@ import tempfile
 import unittest
 from unittest import mock
 
+from comfyui.checking import state as checking_state
+from comfyui.checking import store
 from comfyui.lookahead.core.workers.job import Purpose
-from comfyui.lookahead.driver import stored_proofs
 from comfyui.lookahead.driver.planning import version_keys
 from comfyui.lookahead.driver.planning.functions import Executed
-from comfyui.lookahead.driver.processes import guest_versions, version_repeats
+from comfyui.lookahead.driver.processes import guest_versions, repeats
 from comfyui.prompts import graph
 
 SOURCES = {"comfyui": "own", "version": "0.50.0"}, {"comfyui": "other", "version": "0.49.0"}
@@ -25,7 +26,8 @@ def execute(*lines):
 
 
 def restart():
-    return guest_versions.GuestVersions(mock.Mock(), stored_proofs.Store())
+    checking_state.stores = store.Stores()
+    return guest_versions.GuestVersions(mock.Mock(), store.StoredProofs())
 
 
 class StoredProofs(unittest.TestCase):
@@ -34,7 +36,7 @@ class StoredProofs(unittest.TestCase):
         self.enterContext(mock.patch.dict(os.environ, DISTORCH_TEST_USER=folder))
         self.enterContext(mock.patch.object(version_keys, "make_key", return_value=KEY))
         self.enterContext(mock.patch.object(version_keys, "digest_numbers", return_value={}))
-        self.enterContext(mock.patch.object(version_repeats, "find_difference", return_value=""))
+        self.enterContext(mock.patch.object(repeats, "find_difference", return_value=""))
         self.enterContext(mock.patch.object(guest_versions, "log"))
         self.job = mock.Mock(spec_set=["gpu", "has_equal_gpu", "own_plan", "plan", "purpose"])
         self.job.configure_mock(has_equal_gpu=False, purpose=mock.Mock(spec=Purpose))
@@ -55,7 +57,7 @@ class StoredProofs(unittest.TestCase):
 
     def test_a_proof_without_lines_is_repeated(self):
         for suffix in ("", " within rounding"):
-            stored_proofs.Store().add(graph.digest(["own", "other"]) + suffix, "workflow")
+            store.StoredProofs().add(graph.digest(["own", "other"]) + suffix, "workflow")
         self.assertFalse(restart().admits(self.job, *SOURCES))
         self.assertEqual(self.repeat(1), "")
         self.assertTrue(restart().admits(self.job, *SOURCES))

@@ -8,16 +8,47 @@ import os
 import tempfile
 from unittest import mock
 
+import nodes
+import torch
+from prompts import node, sampler
 from scripted import SECOND_GPU, Script, make_gpu, node_error
 
-from comfyui.checking import automatic, model_changes, status, verdict
+from comfyui.checking import automatic, model_changes, rounding, status, verdict
 from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.gpus import Household
+from comfyui.lookahead.core.retries.proofs import Reference
+from comfyui.lookahead.core.workers import checks
 from comfyui.lookahead.core.workers.job import Purpose
 from comfyui.lookahead.driver.effects import Effects
-from comfyui.lookahead.driver.job_data.preparation import JobData, Preparer
+from comfyui.lookahead.driver.job_data.preparation import JobData
 from comfyui.lookahead.driver.planning import files
+from comfyui.lookahead.driver.planning.plans import Entry
+from comfyui.lookahead.driver.processes.repeats import OwnResult, OwnResults, Repeat
+from comfyui.lookahead.outputs import replaced_code
 from comfyui.lookahead.view import health
+from comfyui.prompts import graph
+
+X = torch.zeros(4)
+IMAGE = torch.full((1, 2, 2, 3), 0.5)
+SAMPLE = {"comfy.sample.sample": "a pack's"}  # See ReplacedCode.describe.
+
+
+class LoraLoader:
+    @classmethod
+    def INPUT_TYPES(cls):
+        return {"required": {"strength_model": ("FLOAT",)}}
+
+
+def add_lora(strength):
+    lora = node("LoraLoader", model=["model", 0], clip=["clip", 0], lora_name="a", strength_model=strength)
+    return {"lora": lora, "sampler": sampler(model=["lora", 0])}
+
+
+def make_steps(error=0.0, replaced=(), **changes):
+    denoised = torch.ones(4) * (torch.nan if error is None else 1 + error)
+    forward = {"x": X, "sigma": torch.ones(1), "denoised": [denoised], "shapes": [], "model": "", "conditions": ""}
+    steps = {"arguments": {"latent_image": [X]}, "tensors": [denoised], "disturbed": [denoised]}
+    return {**steps, "forward": {**forward, "other_cause": "", **changes}, "replaced": list(replaced)}
 
 
 class WithChecker(Script):
@@ -25,76 +56,74 @@ class WithChecker(Script):
 
     def setUp(self):
         super().setUp()
-        self.enterContext(mock.patch.object(Preparer, "_find_direct_obstacle", return_value=""))
         folder = self.enterContext(tempfile.TemporaryDirectory())
         self.enterContext(mock.patch.dict(os.environ, DISTORCH_TEST_USER=folder))
-        self.enterContext(mock.patch.object(files, "read_revisions", return_value={}))
-        self.stamp = self.enterContext(mock.patch.object(files, "stamp", return_value={"path": (1, 2)}))
+        self.stamp = self.enterContext(mock.patch.object(files, "stamp", return_value={}))
+        self.identify = self.enterContext(mock.patch.object(files, "identify", return_value=[]))
         self.replaced_code = self.enterContext(mock.patch.object(model_changes, "find_replaced_code", return_value=""))
+        self.enterContext(mock.patch.dict(nodes.NODE_CLASS_MAPPINGS, LoraLoader=LoraLoader))
         self.checker = automatic.Checker()
         self.effects = Effects(self.post, None, None, None, None, self.checker)
-        self.warm_up()
+        self.warm_up(**add_lora(1.0))
 
     def read_cluster(self):
-        latest = self.state.latest
+        proofs = self.state.proofs
         self.household = dataclasses.replace(self.household, excluded=self.checker.list_excluded(self.household.gpus))
-        self.facts["checks"] = self.checker.list_due(
-            self.household, latest.plan.files if latest else frozenset(), self.state.pool.direct_gpus
-        )
+        gpus = self.checker.list_unchecked(self.household, self.state.pool.direct_gpus, proofs.reference)
+        self.facts["unchecked"] = proofs.reference and events.Unchecked(proofs.reference, gpus, proofs.ended_checks)
         super().read_cluster()
-
-    def prepare(self, action):
-        if action.job.purpose is not Purpose.CHECK:
-            return super().prepare(action)
-        data = JobData(action.job)
-        self.effects.jobs[action.job.id] = data
-        return self.effects.preparer.prepare(action, data)
 
     def carry_out(self, action):
         super().carry_out(action)
         if isinstance(action, actions.FailCheck):
-            self.checker.note_failure(action.subject, action.note)
+            self.checker.note_failure(action.job, action.note)
 
-    def offer(self, setup="plain", other_cause="", has_rounded_guidance=False):
-        """Does what capture.py does during a sampler, and returns whether its forward was kept."""
-        item = self.state.latest
-        file, _ = automatic.identify_file("large.safetensors")
-        if is_wanted := self.checker.wants_reference(item, file, setup):
-            fields = (file, setup, item, ("model", 0), object, other_cause, b"forward", has_rounded_guidance)
-            self.checker.keep(automatic.Reference(*fields))
+    def offer(self, setup=1.0, other_cause="", has_rounded_guidance=False, code=None, **fields):
+        """Does what ReferenceRecorder does for a prompt with a LoRA's strength, and returns whether it was kept."""
+        item = self.make_item(self.prompt(0, **add_lora(setup)))
+        is_complete = checks.needs_proof(self.state, item.plan)
+        if is_wanted := self.checker.note_workflow(item) or is_complete:
+            model = model_changes.OwnModel(object, other_cause, has_rounded_guidance, rounding.Arithmetic(), 1)
+            sampled = OwnResult([[{"samples": X}]], make_steps(), model, returns_sampling=True)._replace(**fields)
+            results = {"sampler": sampled, "decode": OwnResult([[IMAGE]], None)}
+            own = OwnResults(results, code or {}, dict.fromkeys(item.prompt, self.stamp.return_value))
+            self.post(events.ReferenceMade(Reference(item, own, frozenset(results), is_complete)))
         self.tick()
         return is_wanted
 
-    def send_answer(self, error, other_cause=""):
-        message = {"type": "repeated", "id": self.job.id, "relative_error": error, "other_cause": other_cause}
-        with self.assertLogs("distorch", "INFO"):
-            self.effects.children._receive(self.child, None, message, b"")
+    def make_item(self, prompt):
+        return self.find_item(Entry(0, graph.digest([prompt, self.identify.return_value]), prompt, {}, ["save"]))
+
+    def answer(self, error=0.0, image=IMAGE, latent=X, **changes):
+        """Ends the running check with the results of its worker."""
+        job = self.job
+        data = self.effects.jobs[job.id] = JobData(job)
+        sampled = {"outputs": [[{"samples": latent}]], "first_steps": make_steps(error, **changes)}
+        data.repeat = Repeat({"sampler": sampled, "decode": {"outputs": [[image]], "generators_after": {}}}, [{}])
+        end = {"type": "end", "id": job.id, "failure": None, "failed_node": "", "finished": []}
+        with mock.patch.object(automatic, "log"):
+            self.effects.children.note_job_message(end, b"")
         self.tick()
 
-    def answer(self, error, other_cause=""):
-        self.send_answer(error, other_cause)
-        if self.describe()["state"] != "excluded":
-            self.assertEqual(self.list_cancelled(), [], "a check with a result ends by itself")
-        if self.job is not None:
-            self.end_job()
+    def list_repeats(self):
+        return [job for job in self.list_sent(Purpose.CHECK) if job.reference]
 
     def describe(self):
         return self.checker.describe(self.household, True)[0]
 
     def read(self):
         """Returns the GPU's state in the tab, and the number of checks that have started."""
-        return self.describe()["state"], len(self.list_sent(Purpose.CHECK))
+        return self.describe()["state"], len(self.list_repeats())
 
 
 class Checks(WithChecker):
-    def test_file_is_checked_once_for_each_revision_and_driver(self):
+    def test_workflow_is_checked_once_for_each_revision_and_driver(self):
         self.assertEqual(self.read(), ("unchecked", 0))
         self.offer()
-        request = self.effects.jobs[self.job.id].request
-        self.assertEqual(request["targets"], [automatic.REPEAT_ID])
+        self.assertEqual((self.job.cut.targets, self.job.tries_steps), (["sampler", "decode"], True))
         self.answer(0.01)
-        self.assertEqual((self.offer("with a LoRA"), self.read()), (False, ("checked", 1)))
-        self.stamp.return_value = {"path": (1, 3)}
+        self.assertEqual((self.offer(2.0), self.read()), (False, ("checked", 1)))
+        self.identify.return_value = ["another file"]
         self.assertEqual((self.offer(), self.read()), (True, ("unchecked", 2)))
         self.answer(0.01)
         identity = self.GPU.identity._replace(driver="590.1")
@@ -105,7 +134,7 @@ class Checks(WithChecker):
     def test_prompt_cancels_a_check_until_comfyui_is_idle(self):
         self.offer()
         self.begin(self.prompt(1))
-        self.assertEqual(self.list_cancelled(), self.list_sent(Purpose.CHECK))
+        self.assertEqual(self.list_cancelled(), self.list_repeats())
         self.end_job(node_error("interrupted"))
         self.assertEqual(self.read(), ("unchecked", 1))
         self.end()
@@ -115,21 +144,53 @@ class Checks(WithChecker):
     def test_difference_with_another_cause_waits_for_another_setup(self):
         for count, (here, there, code) in enumerate((("a patch", "", ""), ("", "a LoRA", ""), ("", "", "a pack")), 1):
             self.replaced_code.return_value = code
-            self.offer(str(count), here)
-            self.answer(None, there)
-            self.assertEqual((self.offer(str(count)), self.read()), (False, ("unchecked", count)))
+            self.offer(count, here)
+            self.answer(None, other_cause=there)
+            self.assertEqual((self.offer(count), self.read()), (False, ("unchecked", count)))
             self.assertIn(f"but {here}{there}{code} may be", self.describe()["lines"][0])
+
+    def test_other_inputs_in_the_worker_exclude_no_gpu(self):
+        cases = {"a LoRA": {"model": "other"}, "a conditioning": {"conditions": "other"}, "a noise": {"x": X + 1}}
+        for count, (cause, changes) in enumerate(cases.items()):
+            self.offer(count)
+            self.answer(1.4, **changes)
+            self.assertIn(f"but {cause}", self.describe()["lines"][0])
+        self.offer(9)
+        self.stamp.return_value = {"path": (1, 2)}
+        self.answer(1.4)
+        self.assertIn("but a change of the file", self.describe()["lines"][0])
+
+    def test_a_forward_that_cannot_be_compared_costs_no_backoff(self):
+        self.offer()
+        self.answer(denoised=[])
+        self.assertEqual((self.read(), self.describe()["lines"][0][-9:]), (("unchecked", 1), "compared."))
+        self.assertTrue(self.state.may_take(self.state.latest.plan, self.GPU.name))
+
+    def test_a_wrong_decoder_excludes_unless_a_pack_could_be_the_cause(self):
+        for pack_node, state in (("PatchVAE", "unchecked"), ("", "excluded")):
+            self.checker.histories.pack_node = pack_node
+            self.offer(len(pack_node))
+            self.answer(image=0 * IMAGE)
+            self.assertEqual(self.read()[0], state)
+        self.assertLess(verdict.measure_outputs([0.001 * IMAGE], [0.003 * IMAGE]), rounding.MAX_LIMIT / 10)
+
+    def test_check_again_needs_no_new_prompt(self):
+        self.offer()
+        self.answer(1.4, model="other")
+        self.checker.act(self.GPU.name, status.AGAIN)
+        self.tick()
+        self.assertEqual(self.read(), ("unchecked", 2))
 
     def test_an_unequal_gpus_limit_follows_from_rounding(self):
         for revision, (error, state) in enumerate(((0.06, "checked"), (0.07, "excluded"))):
-            self.stamp.return_value = {"path": (1, revision)}
+            self.identify.return_value = [revision]
             self.offer()
             self.answer(error)
             self.assertEqual(self.read()[0], state)
 
     def test_rounded_guidance_explains_only_a_moderate_error(self):
         for error, state in ((0.6, "unchecked"), (1.0, "excluded")):
-            self.offer(str(error), has_rounded_guidance=True)
+            self.offer(error, has_rounded_guidance=True)
             self.answer(error)
             self.assertEqual(self.read()[0], state)
         self.assertFalse(verdict.is_within_guidance_rounding(None))
@@ -164,6 +225,53 @@ class Checks(WithChecker):
         self.assertIsNone(self.begin(self.queue.pop().prompt))
 
 
+class OtherFunctions(WithChecker):
+    """Only ComfyUI has a pack that replaces comfy.sample.sample. The worker's GPU is unequal."""
+
+    def setUp(self):
+        super().setUp()
+        self.offer(code=SAMPLE)
+        self.item, self.plan = self.job.item, self.job.plan
+        self.answer()
+
+    def may_take(self, **changes):
+        plan = self.make_item({**self.item.prompt, **changes}).plan
+        return self.state.has_worker(plan, self.GPU.name)
+
+    def test_a_spot_check_reveals_them_and_a_proof_covers_only_its_numbers(self):
+        self.assertIn("has replaced comfy.sample.sample", self.state.explain_no_worker(self.plan, self.GPU.name))
+        self.offer(code=SAMPLE)
+        self.answer()
+        self.assertTrue(self.may_take(sampler=sampler(model=["lora", 0], seed=7)))
+        self.assertFalse(self.may_take(sampler=sampler(model=["lora", 0], cfg=7)))
+
+    def test_a_function_that_may_read_texts_is_proven_only_for_one_text(self):
+        text = node("CLIPTextEncode", clip=["clip", 0], text="a BREAK b")
+        other = self.make_item({**self.item.prompt, "text": text}).plan
+        for label, count in (("comfy.sample.sample", 1), ("comfy.sd1_clip.SDTokenizer.tokenize_with_weights", 2)):
+            found = replaced_code.compare({label: "a pack's"}, {})
+            self.assertEqual(len({found.name_proof(plan, self.GPU.worker_kind) for plan in (self.plan, other)}), count)
+
+    def assert_refused(self, text):
+        self.assertIn(text, self.state.explain_no_worker(self.plan, self.GPU.name))
+        self.assertEqual((self.state.proofs.passed, self.checker.list_excluded([self.GPU])), ({}, ()))
+
+    def test_another_result_proves_nothing_and_excludes_no_gpu(self):
+        self.offer(code=SAMPLE)
+        self.answer(1.4)
+        self.assert_refused("gives another result there")
+
+    def test_a_change_after_the_sampling_is_not_covered_by_the_first_steps(self):
+        self.offer(code=SAMPLE, returns_sampling=False)
+        self.answer()
+        self.assert_refused("no test on an unequal GPU")
+
+    def test_nor_is_a_function_that_the_later_steps_can_reach(self):
+        self.offer(code=SAMPLE, first_steps=make_steps(replaced=SAMPLE))
+        self.answer(replaced=SAMPLE)
+        self.assert_refused("no test on an unequal GPU")
+
+
 class EqualGPU(WithChecker):
     GPU = make_gpu("den/cuda:1", is_local=True, equals_own=True, uuid="second", direct_obstacle="")
 
@@ -174,7 +282,7 @@ class EqualGPU(WithChecker):
 
     def test_an_error_of_5_percent_fails_also_with_rounded_guidance(self):
         self.offer(has_rounded_guidance=True)
-        self.send_answer(0.05)
+        self.answer(0.05)
         self.assertEqual(self.read(), ("excluded", 1))
 
     def send_result_after_check(self, fault):
@@ -194,7 +302,7 @@ class EqualGPU(WithChecker):
     def test_a_pass_outlasts_a_restart_until_the_code_or_the_driver_changes_or_a_fault_occurs(self):
         def restart(gpu=self.GPU):
             checker = automatic.Checker()
-            checker.list_due(Household((gpu,)), frozenset(), ())
+            checker.list_unchecked(Household((gpu,)), (), None)
             return checker.find_checked_code(gpu.name)
 
         self.assertEqual(restart(), "")
@@ -220,7 +328,7 @@ class UnequalGPU(WithChecker):
 
     def test_an_error_of_7_percent_fails(self):
         self.offer()
-        self.send_answer(0.07)
+        self.answer(0.07)
         self.assertEqual(self.read(), ("excluded", 1))
 
     def test_an_agent_that_has_failed_the_built_in_check_is_named_during_setup(self):

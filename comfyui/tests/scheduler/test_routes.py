@@ -22,6 +22,7 @@ from comfyui.lookahead.core.placement.origins import Origin, StoredOrigins
 from comfyui.lookahead.core.placement.routes import Cause, Engine
 from comfyui.lookahead.core.queued import Held
 from comfyui.lookahead.core.retries.failures import Failure
+from comfyui.lookahead.core.retries.proofs import Reference
 from comfyui.lookahead.core.timing import forecast, route_times
 from comfyui.lookahead.core.timing.estimates import TOGETHER, Estimate, Estimates
 from comfyui.lookahead.core.timing.forecast import HERE
@@ -183,7 +184,9 @@ class SplitModels(Routes):
     def test_a_gpu_without_a_worker_gets_no_job_of_any_kind(self):
         self.configure(prepares_next=True)
         self.run_slow_large_image()
-        self.facts["checks"] = [events.Check(ATTIC, self.state.latest, "a model")]
+        reference = Reference(self.state.latest, None, frozenset(["sampler"]), is_complete=False)
+        self.post(events.ReferenceMade(reference))
+        self.facts["unchecked"] = events.Unchecked(reference, frozenset([ATTIC]), 0)
         self.preview(self.prompt(1, **OTHER_MODEL))
         self.wait(10)
         self.enqueue(self.prompts(6))

@@ -15,7 +15,8 @@ from unittest import mock
 
 import torch
 
-from comfyui.checking import model_changes, status, store, verdict
+from comfyui.checking import status, store, verdict
+from comfyui.lookahead.calls import model_setup
 from comfyui.lookahead.core import gpus as core_gpus
 from comfyui.lookahead.driver.hardware import gpus
 
@@ -79,12 +80,12 @@ class ModelChanges(unittest.TestCase):
             self.make(value=2.0),
             self.make(multiplier=1000.0),
         ]
-        digests = [model_changes.digest_data(patcher, torch.ones(1)) for patcher in patchers]
+        digests = [model_setup.digest_data(patcher, torch.ones(1)) for patcher in patchers]
         self.assertEqual(list(map(digests.index, digests)), [0, 0, 2, 3, 4])
 
     def test_patches_are_named(self) -> None:
         def find(patcher: Any, **inner: Any) -> str:
-            return model_changes.find_patch(patcher, {"transformer_options": {"sample_sigmas": torch.ones(2), **inner}})
+            return model_setup.find_patch(patcher, {"transformer_options": {"sample_sigmas": torch.ones(2), **inner}})
 
         self.assertEqual(find(self.make(), patches={"attn1": []}, wrappers={"outer_sample": {"distorch": [print]}}), "")
         self.assertEqual(find(self.make(), wrappers={"calc_cond_batch": {"distorch_shared_steps": [print]}}), "")
