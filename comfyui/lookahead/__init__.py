@@ -1,14 +1,14 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Samples queued prompts ahead on idle GPUs. docs/design/sampling-ahead.md describes the behaviour.
+"""Samples queued prompts ahead on idle GPUs. docs/design/prompts.md describes the behaviour.
 
 A worker on each idle GPU runs a queued prompt with ComfyUI's own code, and ComfyUI keeps the outputs of its costly
 nodes. At the prompt's turn, ComfyUI takes each of them only if its own inputs are the same. A worker that has computed
 something else has only wasted an idle GPU's time. A second executor in ComfyUI's own process would be unsafe, because
 progress, interrupts and the random generator are global.
 
-A worker is a confined child process on this PC, or a guest on another one. docs/design/direct-jobs.md describes both.
+A worker is a confined child process on this PC, or a guest on another one.
 docs/design/node-outputs.md describes their results.
 
 The folders, each of which imports only earlier ones:
