@@ -7,13 +7,12 @@ from __future__ import annotations
 
 from ...prompts import graph
 from ..reasons import Reason
-from . import events
+from . import events, recording
 from .actions import Choice, ComputeInputs
 from .placement import explanations, inputs, partners, route_events, situations, waiting
 from .placement.routes import Cause, Engine, name_place
 from .queued import EVERY_GPU, INSTANT_SECONDS, Queued, Running
-from .records import Record
-from .retries import backoffs, stalls
+from .retries import backoffs, failures, stalls
 from .retries.backoffs import Attempt, Scope
 from .state import State
 from .timing import route_learning
@@ -82,6 +81,8 @@ def restart(state: State, running: Running, event: events.PromptRestarted) -> No
         restart_obstacle=route_events.explain_untried(state, event.item.plan) if is_on_worker else "",
         wanted=running.wanted,
         origins=running.origins,
+        sampler_seconds=running.sampler_seconds,
+        answering_gpus=running.answering_gpus,
         members={node: gpus for node, gpus in running.members.items() if node in running.origins},
     )
     _set_latest(state, event.item)
@@ -225,7 +226,7 @@ def note_missed_call(state: State, running: Running, event: events.CallMissed) -
     elif job.is_guest:
         jobs.distrust_guest(state, job, event.reason)
     else:
-        jobs.fail_direct(state, job, f"of {event.reason}")
+        jobs.fail_direct(state, job, f"of {event.reason}", failures.ADOPTION)
 
 
 def _identify_inputs(job: Job) -> Scope:
@@ -273,21 +274,14 @@ def end(state: State, running: Running, event: events.PromptEnded) -> None:
             if state.is_paused(plan):
                 jobs.drop_kind(state, plan.kind, "the jobs of its workflow could not be used")
     if event.fallback_reason and not event.has_wrong_job:  # The note about a wrong job names the cause.
-        reason = Reason.CONTINUED_IN_COMFYUI if running.taken_job else Reason.RESTARTED_IN_COMFYUI
-        state.notes.report(reason(error=event.fallback_reason))
-    state.records.add(_make_record(state, running, event), event.waiting_ids)
+        error = event.fallback_reason
+        reason = (
+            Reason.CONTINUED_IN_COMFYUI(error=error) if running.taken_job else Reason.RESTARTED_IN_COMFYUI(error=error)
+        )
+        state.notes.report(reason)
+    state.records.add(recording.make_record(state, running, event), event.waiting_ids)
     _judge_switch(state, running, event)
     state.outbox.tick_soon()
-
-
-def _make_record(state: State, running: Running, event: events.PromptEnded) -> Record:
-    place_name, reason = explanations.explain_result(running, event)
-    seconds = state.now - running.began
-    job = running.taken_job
-    job_seconds = job.pace.last_report - job.pace.start if job is not None and job.gpu == place_name else 0.0
-    item = running.item
-    work_seconds = max(seconds, job_seconds)
-    return Record(item.id, place_name, reason, event.is_success, seconds, work_seconds, state.now, item.prompt)
 
 
 def _learn_times(state: State, running: Running, event: events.PromptEnded) -> None:
@@ -302,6 +296,8 @@ def _learn_times(state: State, running: Running, event: events.PromptEnded) -> N
             state.notes.clear()
         state.backoffs.forget(backoffs.identify_prediction(plan))
         state.backoffs.forget(_identify_inputs(running.job))
+        if jobs.has_missed(state, plan, running.job.gpu):
+            state.backoffs.forget(backoffs.identify_direct(plan, running.job.gpu))
 
 
 def _judge_switch(state: State, running: Running, event: events.PromptEnded) -> None:

@@ -33,8 +33,7 @@ from ..driver.guard import logging_errors
 from ..driver.planning import files, offers
 from ..driver.planning.plans import Entry
 from ..outputs.tracer import IS_ANNOUNCED, Tracer
-from ..view import route_view
-from . import adapter, cache_keys, missing_files, omitted_files, output_adoption, user_prompt
+from . import adapter, cache_keys, missing_files, omitted_files, output_adoption, prompt_record, user_prompt
 from .adapter import Execution
 from .cache_sources import CacheSources, Helper, OfferedFile, OtherRoute, Source, list_computations
 from .followed_prompt import FollowedPrompt
@@ -140,6 +139,8 @@ class Hooks:
             cache = followed.call.executor.caches.outputs
             with self._observer.observing(turn.running, cache, unique_id, input_data_all):
                 result = await turn.run_node(unique_id, call, obj, input_data_all)
+            with logging_errors():
+                prompt_record.show_sampling(self.dispatcher, turn.running, unique_id, turn.way.fallback_reason)
             if not is_announced:
                 await user_prompt.announce(call, obj, input_data_all, result[0])
             self._observer.note_outputs(input_data_all, result[0])
@@ -211,7 +212,7 @@ class Hooks:
 
         Returns False if a file cannot be loaded now, so that the prompt must stay in ComfyUI.
         """
-        if not item.plan.moves or not item.plan.targets:
+        if not item.plan.can_move:
             return True
         changes = self._loaded.find_changes({node: item.prompt[node] for node in item.plan.digests})
         if changes.replaced and not changes.unreadable:
@@ -234,7 +235,7 @@ class Hooks:
         if running.gpu:
             helpers.add(running.gpu)
         self._helpers |= helpers
-        remote = followed.turn.list_remote_nodes() if followed.turn else ()
+        remote = followed.turn.way.list_remote_nodes() if followed.turn else ()
         followed.sources.add(remote, list(map(Helper, helpers)))
         followed.sources.add_plan(followed.call.prompt, running.item.plan)
         if followed.has_keys:
@@ -261,7 +262,10 @@ class Hooks:
         item = dispatcher.find_item(entry, is_shared=route.place == TOGETHER)
         dispatcher.post(events.PromptBegan(item, len(dispatcher.queue.queue), route))
         dispatcher.start()
-        return RunningPrompt(item, times, route=route)
+        repeatable = dispatcher.query(lambda state: state.switch.list_repeatable_nodes(item.plan))
+        running = RunningPrompt(item, times, repeatable, route=route)
+        prompt_record.begin(running)
+        return running
 
     def _restart(self, call: Execution, running: RunningPrompt) -> None:
         """Moves a prompt to the route of its second run. The core learns of a return to ComfyUI only at its end."""
@@ -291,16 +295,16 @@ class Hooks:
             self._evict(executor, list_computations(item.plan).values())
         return chosen.route
 
-    def _end(self, running: RunningPrompt, is_success: bool) -> None:
+    def _end(self, running: RunningPrompt, call: Execution) -> None:
         queue = self.dispatcher.queue
         with queue.mutex:
             waiting_ids = {entry[1] for entry in queue.queue}
-        self.dispatcher.post(running.describe_end(is_success, waiting_ids))
+        prompt_record.end(self.dispatcher, running, call, waiting_ids)
         if running.item.run_on == queued.EVERY_GPU:  # Check with my workflow repeats the prompt on every GPU.
             self.queues.discard()
             self._handover.give_to_agent()
         else:
-            self.queues.end(running.times, is_success, waiting_ids | self._adapter.list_ids() - {running.item.id})
+            self.queues.end(running.times, call.is_success, waiting_ids | self._adapter.list_ids() - {running.item.id})
 
     def _switch(self, followed: FollowedPrompt, is_active: bool) -> None:
         """Points the state of the whole process at a prompt, or at none."""
@@ -360,8 +364,6 @@ class Hooks:
             with logging_errors():
                 if followed.turn is not None:
                     followed.turn.end()
-                    if not call.is_restarting and (places := self.dispatcher.query(route_view.describe_history)):
-                        call.history["distorch"] = places
             self._switch(followed, False)
             self._in_flight.discard(followed)
             if running is not None:
@@ -376,7 +378,7 @@ class Hooks:
             self._stopped = running
             first_run.end(cache, call.history.get("outputs", {}), call.pending)
         else:
-            self._end(running, call.is_success)
+            self._end(running, call)
         rekeyed = first_run.list_rekeyed(cache)
         followed.sources.add(rekeyed, [OtherRoute()])
         self._record_sources(followed, running)

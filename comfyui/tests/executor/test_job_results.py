@@ -188,12 +188,14 @@ class CacheKeys(unittest.TestCase):
         nodes = unchanged(
             lora=lora,
             text=node("CLIPTextEncode", clip=["lora", 1], text="a lighthouse"),
-            patch=node("ApplyPatch", model=["lora", 0], vae=["vae", 0]),
+            image=node("LoadImage"),
+            patch=node("OtherStack", model=["lora", 0], image=["image", 0], weight=1.0),
             sampler=sampler(model=["patch", 0]),
         )
         plan = plan_of(nodes)
-        in_job = frozenset(plan.child_prompt)
-        placement = substitution.Placement("attic", (), in_job, keeps_loaders=True, adoptable=plan.adoptable)
+        job = plan.find_job()
+        in_job = frozenset(job.child_prompt)
+        placement = substitution.Placement("attic", (), in_job, keeps_loaders=True, adoptable=job.adoptable)
         built = substitution.substitute(nodes, plan, placement, (), 0)
         self.assertEqual((built.separate, built.moved), ({"text", "patch"}, set()))
         self.assertEqual({name for name in nodes if built.nodes[name] != nodes[name]}, {"text", "patch"})

@@ -22,8 +22,8 @@ COMPILER = Failure("node", "KSampler (node sampler) failed", "PermissionError: i
 # A local node gets the model of the pack's sampler, so ComfyUI cannot adopt that sampler's outputs.
 UNKNOWN_NODE = {
     "stack": node("OtherStack", model=["model", 0], clip=["clip", 0]),
-    "detailer": node("OtherDetailer", model=["stack", 0], image=["decode", 0]),
-    "save": node("Save", images=["detailer", 0], model=["stack", 0]),
+    "detailer": node("OtherDetailer", model=["stack", 0]),
+    "save": node("Save", images=["decode", 0], model=["stack", 0]),
 }
 
 
@@ -35,7 +35,7 @@ class SecondGPU(Script):
         self.household = Household((SECOND,))
 
     def refused_prompt(self, seed):
-        return self.prompt(seed, **UNKNOWN_NODE, sampler=sampler(seed=seed, model=["stack", 0]))
+        return self.prompt(seed, **UNKNOWN_NODE, sampler=sampler(seed=seed, latent_image=["detailer", 0]))
 
     def list_children(self):
         """Returns the UUID of each started child's GPU."""
@@ -168,7 +168,7 @@ class Ownership(SecondGPU):
             self.step(there=True)
             self.end_job()
         self.assertEqual(self.list_children(), ["second"])
-        self.assertEqual({job.plan.direct_obstacle for job in self.list_sent()}, {""})
+        self.assertEqual({job.own_plan.runs("sampler") for job in self.list_sent()}, {True})
 
     def test_a_split_model_takes_its_gpu_back(self):
         self.warm_up()
@@ -238,11 +238,11 @@ class Refusals(SecondGPU):
         self.start([self.prompt(seed, sampler=sampler(seed=seed, steps=9)) for seed in (1, 2, 3)])
         self.assertEqual(len(self.list_sent()), 1)
 
-    def test_a_lack_of_memory_is_retried_after_ten_minutes_and_then_later(self):
+    def test_a_lack_of_memory_is_retried_after_a_minute_and_then_later(self):
         for is_retried in (True, False):
             self.run_alone()
             self.end_job(Failure("child_memory", "it ran out of memory", ""))
-            self.now += 600
+            self.now += 60
             self.begin(self.prompt(1))
             self.tick()
             self.assertEqual("out of memory" not in self.read_engine(), is_retried)

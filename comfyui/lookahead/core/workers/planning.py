@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import math
 
+from ....prompts.plan import NO_JOB
+from ....prompts.refusals import Obstacle
 from ...reasons import Reason
 from .. import events
 from ..actions import FollowCopies, FreeCluster, FreeGPU, SaveTimes, SharePinnedRAM, TickAfter
@@ -46,7 +48,6 @@ def plan(state: State, tick: events.Tick) -> None:
     _report_obstacle(state)
     ownership.update(state)
     _resize_pool(state, tick)
-    early_copies = choices.list_early_copies(state)
     preloads.start_due(state)
     choices.start_jobs(state)
     version_jobs.start_due(state)
@@ -54,7 +55,7 @@ def plan(state: State, tick: events.Tick) -> None:
     _free_unused_gpus(state)
     _tidy_after_queue(state)
     loading = [job.gpu for job in state.list_active_jobs() if job.is_loading or job.purpose.is_awaited]
-    state.outbox.add(FollowCopies(early_copies, loading))
+    state.outbox.add(FollowCopies(loading))
     state.outbox.add(TickAfter(_choose_interval(state)))
 
 
@@ -96,18 +97,20 @@ def _report_obstacle(state: State) -> None:
     others = state.household.others
     has_spare = bool(others)
     gpu = next(iter(others), "")
-    plans = (state.find_output_plan(item.plan, gpu) or item.plan for item in state.list_waiting())
-    obstructed = [plan for plan in plans if plan.obstacle]
-    skipped = [item.plan for item in state.items if item.plan.is_empty and item.plan.obstacle]
-    untaken = next(filter(None, (state.explain_no_taker(item.plan) for item in state.list_waiting())), "")
-    if untaken and has_spare:
-        state.notes.report(Reason.NO_EARLY_INPUT(cause=untaken))
-    elif obstructed and has_spare and obstructed[0].targets:
-        state.notes.report(Reason.QUEUE_STAYS_IN_PART(cause=obstructed[0].obstacle))
-    elif obstructed and has_spare:
-        state.notes.report(Reason.QUEUE_STAYS(cause=obstructed[0].obstacle))
+    plans = [item.plan for item in state.list_waiting()]
+    untaken = next(filter(state.lacks_taker, plans), None)
+    refused = next((plan.refusal for plan in plans if plan.refusal), None)
+    left_out = next((job.left_out for plan in plans if (job := state.find_job(plan, gpu)) and job.left_out), None)
+    skipped = next((item.plan.refusal for item in state.items if item.plan.is_empty and item.plan.refusal), None)
+    if untaken:
+        state.notes.report(Reason.NO_EARLY_INPUT(cause=untaken.split))
+    elif refused and has_spare:
+        state.notes.report(Reason.QUEUE_STAYS(cause=refused))
+    elif left_out and has_spare:
+        if left_out.obstacle is not Obstacle.FAILS_IN_CHILD or not state.notes.latest:  # That note has the error.
+            state.notes.report(Reason.QUEUE_STAYS_IN_PART(cause=left_out))
     elif skipped and state.queue_length and (has_spare or state.settings.uses_other_gpus):
-        state.notes.report(Reason.NO_EARLY_INPUT(cause=skipped[0].obstacle))
+        state.notes.report(Reason.NO_EARLY_INPUT(cause=skipped))
 
 
 def _count_children(state: State, tick: events.Tick) -> int:
@@ -135,6 +138,7 @@ def _count_children(state: State, tick: events.Tick) -> int:
 def _resize_pool(state: State, tick: events.Tick) -> None:
     """Starts at most one process, so that the next tick sees the memory that remains."""
     pool = state.pool
+    lifetimes.retest_returned(state)
     wanted = _count_children(state, tick)
     if not wanted or state.is_user_away and not pool.may_start():
         lifetimes.stop_idle(state, tick)
@@ -184,11 +188,12 @@ def _find_child_due_for_process(state: State, tick: events.Tick) -> Child | None
     if waiting := next((child for child in children if child.lacks_process), None):
         return waiting
     preview = state.preview
-    if preview is None or not preview.plan.guest_inputs or not state.is_comfyui_idle or state.is_user_away:
+    if preview is None or not state.is_comfyui_idle or state.is_user_away:
         return None
     if tick.ram_shortage or not state.pool.may_start():
         return None
-    return next((child for child in children if child.is_idle and state.may_serve(preview, child.gpu)), None)
+    idle = (child for child in children if child.is_idle and state.may_serve(preview, child.gpu))
+    return next((child for child in idle if (state.find_job(preview.plan, child.gpu) or NO_JOB).guest_inputs), None)
 
 
 def _start_late_process(state: State, tick: events.Tick, child: Child) -> None:
