@@ -131,6 +131,7 @@ class Faults(unittest.TestCase):
         run(world, "first", [MODEL] * 6)
         world.post(events.GuestVersionRead(scenes.OTHER_GPU, None))
         world.post(events.ReplacementsRead(scenes.OTHER_GPU, None))
+        world.post(events.SamplerTimed("sampler", 1.0))
         world.post(events.Noted("a model file was replaced, and is loaded again"))
         world.children.crash(world.find_gpu(scenes.OTHER_GPU))
         world.settings = dataclasses.replace(world.settings, route=options.ALL_TOGETHER)
