@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
 
+from ..lookahead.calls import first_steps
 from ..lookahead.calls import results as call_results
 from ..lookahead.calls.first_steps import Forward
 from ..lookahead.core.gpus import GPU, Household, Identity
@@ -53,6 +54,7 @@ class Finding(NamedTuple):
     error: float | None
     limit: float
     other_cause: str
+    is_measured: bool = True  # If not, the node's result is lost or malformed, and other_cause names that node.
 
     @property
     def verdict(self) -> Verdict:
@@ -67,7 +69,7 @@ class Checker:
         self.proofs = StoredProofs()
         self.histories = Histories()
         self._built_in = BuiltInChecks()
-        self._latest: Workflow | None = None  # That of the latest prompt that ComfyUI has computed alone.
+        self._latest: Workflow | None = None  # That of the latest prompt that ComfyUI has computed with its own models.
         self._kept: tuple[Reference, Workflow] | None = None  # The core's reference.
         self._household = Household()
         self._with_workers: frozenset[Identity] = frozenset()  # Only these GPUs are checked.
@@ -114,12 +116,9 @@ class Checker:
     def conclude(self, job: Job, repeat: Repeat, has_other_version: bool) -> tuple[str, ...]:
         household = self._household
         if (gpu := household.find(job.gpu)) is not None and job.reference is not None and job.plan.loaders:
-            try:
-                findings = self._compare(job, repeat, has_other_version)
-            except Exception:  # A worker's forward may have other shapes, and another PC may send any values.
-                log.debug("distorch: cannot compare the results of a check on %s", gpu.name, exc_info=True)
-                findings = []
-            self._record(job, gpu, self._identify_reference(job.reference), findings)
+            findings = self._compare(job, repeat, has_other_version)
+            if not repeat.is_partial or any(each.verdict is Verdict.FAILED for each in findings):
+                self._record(job, gpu, self._identify_reference(job.reference), findings)
         return self.list_excluded(household.gpus)
 
     def _identify_reference(self, reference: Reference) -> Workflow:
@@ -137,13 +136,15 @@ class Checker:
         findings = []
         for node in sorted(job.reference.nodes & repeat.nodes.keys()):
             expected, found = own.nodes[node], repeat.nodes[node]
-            if expected.first_steps is None:
-                error = verdict.measure_outputs(expected.outputs, found["outputs"])
-                is_random = bool(found["generators_after"])
-                other_cause = cause or pack_code or ("a random number" if is_random else "")
-                findings.append(Finding(error, rounding.MAX_LIMIT, other_cause))
+            try:
+                if expected.first_steps is None:
+                    finding = _compare_outputs(expected, found, pack_code)
+                else:
+                    finding = _compare_forwards(expected, found["first_steps"], not job.is_guest and job.has_equal_gpu)
+            except Exception:  # A worker's forward may have other shapes, and another PC may send any values.
+                log.debug("distorch: cannot compare a result of the check on %s", job.gpu, exc_info=True)
+                findings.append(Finding(None, 0.0, graph.describe_node(job.item.prompt, node), is_measured=False))
             else:
-                finding = _compare_forwards(expected, found["first_steps"], not job.is_guest and job.has_equal_gpu)
                 findings.append(finding._replace(other_cause=cause or finding.other_cause))
         has_sampler = any(own.nodes[node].first_steps for node in job.reference.nodes & repeat.nodes.keys())
         return findings if has_sampler or any(each.verdict is Verdict.FAILED for each in findings) else []
@@ -153,7 +154,10 @@ class Checker:
             self.note_failure(job, status.NOT_COMPARED)
             return
         order = (Verdict.PASSED, Verdict.INCONCLUSIVE, Verdict.FAILED)
-        worst = max(findings, key=lambda each: (order.index(each.verdict), each.error or 0.0))
+        worst = max(findings, key=lambda each: (order.index(each.verdict), each.is_measured, each.error or 0.0))
+        if not worst.is_measured:
+            self.note_failure(job, f"It is not checked, because the result of {worst.other_cause} cannot be compared.")
+            return
         if worst.verdict is Verdict.INCONCLUSIVE:
             difference = verdict.describe_error(worst.error)
             self.note_failure(job, f"Its result {difference}, but {worst.other_cause} may be the cause. {status.LOOK}")
@@ -256,11 +260,17 @@ def _find_other_cause(job: Job, repeat: Repeat) -> str:
     return next(filter(None, labels), "")[:MAX_CAUSE_CHARACTERS]
 
 
+def _compare_outputs(own: OwnResult, result: Any, pack_code: str) -> Finding:
+    """result is the worker's Result of an encoder or a decoder."""
+    error = verdict.measure_outputs(own.outputs, result["outputs"])
+    return Finding(error, rounding.MAX_LIMIT, pack_code or ("a random number" if result["generators_after"] else ""))
+
+
 def _compare_forwards(own: OwnResult, steps: Any, is_equal: bool) -> Finding:
     """steps are the worker's FirstSteps. With is_equal, it has ComfyUI's PC and ComfyUI's model of GPU."""
     assert own.first_steps is not None and own.first_steps["forward"] is not None and isinstance(own.model, OwnModel)
     expected, model = own.first_steps["forward"], own.model
-    found: Forward = steps["forward"]
+    found = first_steps.select_rows(steps["forward"], len(expected["denoised"]), len(expected["x"]))
     if not all(verdict.is_measurable(expected["x"], each) for each in expected["denoised"]):
         return Finding(None, 0.0, "an empty or infinite first step in ComfyUI")
     error = verdict.measure_parts(expected["x"], expected["denoised"], found["denoised"], expected["shapes"])

@@ -28,6 +28,7 @@ DISTURBANCE = 1 + 2**-10
 MAX_LATENT_BYTES = 32 << 20  # Of a kept forward, which has about three latents.
 
 OnForward = Callable[[Any, list[Any], dict[str, Any]], None]  # It gets a MODEL, its conditions and its options.
+Run = Callable[[Call], Any]  # It computes a call, and returns its value.
 
 
 class Forward(TypedDict):
@@ -54,7 +55,7 @@ class _Recorded(Exception):
     """It ends a sampling after its first steps."""
 
 
-def record(call: Call, is_complete: bool, on_forward: OnForward) -> tuple[Any, FirstSteps]:
+def record(call: Call, is_complete: bool, on_forward: OnForward, run: Run = Call.run) -> tuple[Any, FirstSteps]:
     """Runs a whole sampling of the user's. Returns its value and its first steps, which an error leaves incomplete.
 
     A spot check needs only the first forward.
@@ -66,7 +67,13 @@ def record(call: Call, is_complete: bool, on_forward: OnForward) -> tuple[Any, F
             call = _follow(call, steps["tensors"], ends_early=False, on_kept=None)
             steps["replaced"] = _list_replaced(call)
     with _keeping_forward(call, steps, on_forward):
-        return call.run(), steps
+        return run(call), steps
+
+
+def select_rows(forward: Forward, conditions: int, images: int) -> Forward:
+    """Returns a forward with only its first lists of conditions, and only its first images."""
+    denoised = [each[:images] for each in forward["denoised"][:conditions]]
+    return {**forward, "x": forward["x"][:images], "sigma": forward["sigma"][:images], "denoised": denoised}
 
 
 def try_twice(call: Call, on_kept: Callable[[], None] | None) -> tuple[Any, FirstSteps]:

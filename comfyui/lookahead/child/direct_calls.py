@@ -73,7 +73,7 @@ class DirectCalls:
 
     def __init__(self, noise: NoiseSupply, take_denial: Callable[[], str]) -> None:
         """take_denial returns and forgets the latest action that the confinement has denied."""
-        self._noise = noise
+        self.noise = noise
         self._take_denial = take_denial
         self._forbids_tiles = False
         self._traced_options = ""  # Those of the latest compiled sampling.
@@ -117,7 +117,7 @@ class DirectCalls:
         """
         errors = _KernelErrors()
         logging.getLogger().addHandler(errors)
-        noise = contextlib.nullcontext() if has_same_noise else self._noise.supplying()
+        noise = contextlib.nullcontext() if has_same_noise else self.noise.supplying()
         try:
             with self.calling(method, traced_options), noise:
                 yield functools.partial(self._check_errors, errors)

@@ -20,6 +20,7 @@ import comfy.model_management
 import torch
 
 from ...host import provenance
+from ..outputs import results
 from ..protocol import gpu_choice
 from ..protocol.messages import RANDOM_FUNCTIONS
 
@@ -106,6 +107,20 @@ class NoiseSupply:
             self._states = {}
             self._cpu_offsets = {}
             self._counterparts = {each: kept for each, kept in self._counterparts.items() if each is self._default}
+
+    def read_generators(self) -> results.Generators:
+        """Returns the states of the global generators, in a form that ComfyUI's kind of device can continue from."""
+        states = results.read_generators()
+        if not self._is_other_kind:
+            return states
+        own_state = self._default.get_state()
+        known = self._counterparts.get(self._default)
+        # After a draw that ComfyUI has not repeated, no state of its device corresponds. The seed then stands in.
+        start: bytes | int = self._default.initial_seed()
+        if known and torch.equal(known.own_state, own_state) and not self._is_newly_seeded(self._default, own_state):
+            start = known.state.numpy().tobytes()
+        shared = {name: state for name, state in states.items() if name == "cpu" or name != self._device.type}
+        return {**shared, results.COUNTERPART: (own_state.numpy().tobytes(), start)}
 
     def _check_before(self, seed: Callable[[int], Any]) -> Callable[[int], Any]:
         """A new seed would hide an unknown draw."""

@@ -173,7 +173,7 @@ class OutputRecorder:
             self._begin_adoptable(run, cls)
         name = self._job["prompt"].get(node, {}).get("class_type", "")  # It is empty for a node from an expansion.
         state = _describe_inputs(inputs) if run.conditions else ("", "")
-        generators = results.read_generators() if run.conditions else {}
+        generators = self._direct.noise.read_generators() if run.conditions else {}
         tracer.list_visible(cls, inputs)  # That caches the class's inputs, whose menus list folders, before the watch.
         is_receiver = has_model and not pack_code.is_own_node(cls)
         may_only_patch = is_receiver and node not in self._job["sampled"] and run.conditions is None
@@ -395,10 +395,10 @@ class OutputRecorder:
             if listed is None and not is_repeated:
                 proxy = results.make_proxy(None, run.conditions["key"], socket, _with_proxies(run.inputs))
                 outputs[socket] = _attach_proxy(outputs[socket], proxy)
-        after = results.read_generators()
+        after = self._direct.noise.read_generators()
         if after["python"] == run.activity.state_after_names:
             after["python"] = generators["python"]
-        of_torch = call_results.list_generators()
+        of_torch = {*call_results.list_generators(), results.COUNTERPART}
         used = [
             name for name in after if after[name] != generators[name] or run.activity.has_seeded and name in of_torch
         ]

@@ -25,9 +25,9 @@ from .workers.job import Job, Phase, Purpose
 def empty_cache(state: State, event: events.CacheEmptied) -> None:
     """Forgets the data that ComfyUI has dropped with its cache. The children do the same, unless prompts need them.
 
-    state.proofs.reference = None  # Its models may be gone.
     The first prompt also finds an empty cache, but the children may have loaded its models already.
     """
+    state.proofs.reference = None  # Its models may be gone.
     state.held = {}
     if not event.is_partial:
         state.own_models = Loaded()

@@ -61,7 +61,7 @@ class Checks(Protocol):
         """Returns the names of the GPUs that have failed a check."""
 
     def note_workflow(self, item: Queued) -> bool:
-        """Is called before ComfyUI computes a prompt alone. Returns whether a GPU is due for a spot check of it."""
+        """Is called before ComfyUI's own models compute a prompt. Returns whether a GPU is due for its spot check."""
 
     def describe_model(self, patcher: Any, conditions: list[Any], options: dict[str, Any]) -> object:
         """Returns what conclude must know about ComfyUI's MODEL. It is called during a reference's first forward."""
@@ -72,7 +72,7 @@ class Checks(Protocol):
         """Returns the GPUs that are due for a spot check. with_workers has the GPUs that can have a worker."""
 
     def conclude(self, job: Job, repeat: Repeat, has_other_version: bool) -> tuple[str, ...]:
-        """Records the outcome of a repeat. Returns the names of all excluded GPUs."""
+        """Records the outcome of a repeat. A partial one can only fail. Returns the names of all excluded GPUs."""
 
     def find_checked_code(self, gpu: str) -> str:
         """Returns KernelsChecked.code of a GPU's stored pass of the built-in check, or ""."""

@@ -349,6 +349,7 @@ class Hooks:
                     running = self._begin(call)
                 else:
                     self._restart(call, running)
+                running.loaded_files = self._loaded
                 self.dispatcher.vacate_claimed_gpus(running.item)
                 has_current_files = self._reload_replaced_files(executor, running.item)
                 make_turn = self._make_check_turn if queued.is_check(running.item.extra_data) else Turn

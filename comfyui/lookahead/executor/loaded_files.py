@@ -74,8 +74,13 @@ class LoadedFiles:
             readers |= self._readers.pop(reference, set())
         return readers
 
+    def list_stamps(self, prompt: graph.Prompt) -> dict[Reference, Stamps]:
+        """Returns the stamps that the files of a prompt had when ComfyUI loaded them."""
+        used = _list_named(prompt).union(filter(files.stamp_reference, self._computed))
+        return {each: self._stamps[each] if each in self._stamps else files.stamp_reference(each) for each in used}
+
     def find_changes(self, prompt: graph.Prompt) -> Changes:
-        named = files.list_references(value for node in prompt.values() for value in node["inputs"].values())
+        named = _list_named(prompt)
         changes = Changes([], [])
         find_agents = endpoint_state.remote_files.find_holders_in_any_folder
         for reference in sorted((named | self._computed) & self._stamps.keys()):
@@ -97,6 +102,10 @@ class LoadedFiles:
 
 def identify_instance(instance: object) -> tuple[int, type]:
     return id(instance), type(instance)
+
+
+def _list_named(prompt: graph.Prompt) -> set[Reference]:
+    return files.list_references(value for node in prompt.values() for value in node["inputs"].values())
 
 
 def _join(names: list[str]) -> str:

@@ -120,10 +120,7 @@ class OutputAdoption(JobReader):
         ui = self._show(result["shown"]) if result["shown"] else {}
         if result["leaves_state"]:
             self._stateful.append(skipped)
-        states = result["generators_after"]
-        if self._plan.missing_files:  # The guest may have a kind of GPU that this PC lacks.
-            states = {name: states[name] for name in states.keys() & results.read_generators().keys()}
-        results.set_generators(states)
+        results.set_generators(results.resolve_counterpart(result["generators_after"]))
         self._tracer.variables.assign(result["variables"], instance, self._job.gpu)
         if node in self._job.plan.loaders:
             self._samplers[skipped] = self._name(node)
@@ -229,7 +226,7 @@ class OutputAdoption(JobReader):
             raise Difference(f"{name}, which {self._job.gpu} lacks", has_other_data=True)
         states = results.read_generators()
         expected = {} if self._plan.missing_files else result["generators_before"]
-        if any(states.get(name) != state for name, state in expected.items()):
+        if any(states.get(name) != state for name, state in results.resolve_counterpart(expected).items()):
             cause = f"{self._name(node)}, which had other random numbers on {self._job.gpu}"
             raise Difference(cause, has_other_data=True)
 

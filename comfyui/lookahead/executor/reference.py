@@ -14,15 +14,15 @@ from ...prompts import graph
 from ...prompts.plan import JobPlan
 from ..calls import first_steps, keys
 from ..core import events
-from ..core.queued import Outputs, Queued
+from ..core.queued import Outputs
 from ..core.retries.proofs import Reference
 from ..core.state import State
 from ..core.workers import checks
 from ..driver.guard import logging_errors
 from ..driver.job_data import answers
-from ..driver.planning import files
 from ..driver.processes import repeats
 from ..driver.processes.repeats import OwnResult
+from .running import RunningPrompt
 
 if TYPE_CHECKING:
     from ..driver.dispatcher import Dispatcher
@@ -33,42 +33,50 @@ CODERS = ("CLIPTextEncode", "VAEDecode", "VAEDecodeTiled")
 
 
 class ReferenceRecorder:
-    """It follows one prompt that ComfyUI computes alone. It copies only the first steps, and shares the outputs."""
+    """It follows one prompt that ComfyUI's own models compute. It copies the first steps, and shares the outputs."""
 
-    def __init__(self, dispatcher: Dispatcher, item: Queued, is_complete: bool) -> None:
+    def __init__(self, dispatcher: Dispatcher, running: RunningPrompt, is_complete: bool) -> None:
         self._dispatcher = dispatcher
-        self._item = item
+        self._item = running.item
+        self._loaded_files = running.loaded_files
         self._is_complete = is_complete
         self._free_bytes = answers.MAX_BYTES if is_complete else MAX_SPOT_CHECK_BYTES
         self._samplings: dict[str, OwnResult] = {}  # By node: its first sampling, whose value stands for the outputs.
 
     @classmethod
-    def begin(cls, dispatcher: Dispatcher, item: Queued) -> ReferenceRecorder | None:
-        """Returns None if no worker needs this prompt."""
+    def begin(cls, dispatcher: Dispatcher, running: RunningPrompt, is_shared: bool = False) -> ReferenceRecorder | None:
+        """Returns None if no worker needs this prompt. One with shared steps can serve only for a spot check."""
+        item = running.item
 
         def read(state: State) -> tuple[bool, bool]:
-            needs_proof = checks.needs_proof(state, item.plan)
+            needs_proof = not is_shared and checks.needs_proof(state, item.plan)
             has_reference = checks.has_reference(state, item.plan, needs_proof)
             return needs_proof, bool(checks.list_gpus(state)) and not has_reference
 
         needs_proof, is_wanted = dispatcher.query(read)
         is_unchecked = dispatcher.checks.note_workflow(item)
-        return cls(dispatcher, item, needs_proof) if is_wanted and (needs_proof or is_unchecked) else None
+        return cls(dispatcher, running, needs_proof) if is_wanted and (needs_proof or is_unchecked) else None
 
-    def handle(self, node: str, call: Call) -> Any:
+    def handle(self, node: str, call: Call, run: first_steps.Run = Call.run) -> Any:
         if call.method != keys.SAMPLING or node in self._samplings or self._free_bytes <= 0:
-            return call.run()
+            return run(call)
         models = []
 
         def describe_model(patcher: Any, conditions: list[Any], options: dict[str, Any]) -> None:
             models.append(self._dispatcher.checks.describe_model(patcher, conditions, options))
 
-        value, steps = first_steps.record(call, self._is_complete, describe_model)
+        value, steps = first_steps.record(call, self._is_complete, describe_model, run)
         with logging_errors():
             kept = [[part.to("cpu", copy=True) for part in keys.list_parts(value)]] if self._is_complete else []
             if self._reserve([steps, kept]):
                 self._samplings[node] = OwnResult([*kept], steps, next(iter(models), None))
         return value
+
+    def keep_only_rows(self, node: str, conditions: int, images: int) -> None:
+        """Drops a partner's rows from a sampler's forward. They would hide its fault, and exclude a correct GPU."""
+        steps = self._samplings[node].first_steps if node in self._samplings else None
+        if steps is not None and steps["forward"] is not None:
+            steps["forward"] = first_steps.select_rows(steps["forward"], conditions, images)
 
     def finish(self, computed: Set[str], find_outputs: Callable[[str], Outputs | None]) -> None:
         """Offers the results if all samplers are among computed, the nodes that have run in this prompt."""
@@ -85,7 +93,7 @@ class ReferenceRecorder:
                 results[node] = repeats.describe_own(kept, self._samplings.get(node))
         nodes = frozenset(node for node in results if self._can_compare(node, results))
         if self._is_complete or nodes:
-            stamps = {node: files.stamp(value) for node, value in planned.child_prompt.items()}
+            stamps = self._loaded_files.list_stamps({node: self._item.prompt[node] for node in plan.digests})
             own = repeats.OwnResults(results, self._dispatcher.effects.replaced_code.describe(), stamps)
             self._dispatcher.post(events.ReferenceMade(Reference(self._item, own, nodes, self._is_complete)))
 

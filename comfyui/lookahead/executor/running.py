@@ -13,6 +13,7 @@ from ..core.events import PromptEnded
 from ..core.placement.routes import Route
 from ..core.queued import Queued
 from .job_reader import JobReader
+from .loaded_files import LoadedFiles
 from .restart import FirstRun, Restart
 
 
@@ -27,6 +28,7 @@ class RunningPrompt:
     partners: set[str] = dataclasses.field(default_factory=set)  # The GPUs that may have shared its steps.
     route: Route = dataclasses.field(default_factory=Route)
     restart: Restart | None = None  # It is set by the failure that ends the first run.
+    loaded_files: LoadedFiles = dataclasses.field(default_factory=LoadedFiles)  # Those of ComfyUI's cache.
     first_run: FirstRun = dataclasses.field(init=False)
 
     def __post_init__(self) -> None:

@@ -20,7 +20,7 @@ from ...forwards.call_cache import Call
 from ...forwards.outcome import Outcome
 from ...gain import wording
 from ...sampling import known_code, rows
-from ..calls import keys, results, steps, surroundings
+from ..calls import first_steps, keys, results, steps, surroundings
 from ..calls.description import NoKey
 from ..core import events
 from ..core.actions import Choice
@@ -37,6 +37,7 @@ from .job_reader import INTERRUPT_SECONDS
 log = logging.getLogger("distorch")
 
 Outputs = list[torch.Tensor]  # One for each list of conditions.
+Record = Callable[[Call, first_steps.Run], Any]  # See ReferenceRecorder.handle.
 
 
 class Part(NamedTuple):
@@ -81,6 +82,8 @@ class SharedSampling:
         self.partner = partner
         self.is_divided = False  # At least one step was.
         self.has_replaced_partner = False  # ComfyUI has computed some of the partner's rows.
+        # ComfyUI's numbers of conditions and images, if the partner has computed the other rows of the first step.
+        self.first_own_rows: tuple[int, int] | None = None
         self._dispatcher = dispatcher
         self._keys = call_keys
         self._variables = variables
@@ -102,15 +105,16 @@ class SharedSampling:
         """Guidance nodes copy the model's options, which hold this object's wrapper."""
         return self
 
-    def handle(self, call: Call) -> Any:
+    def handle(self, call: Call, record: Record = lambda call, run: run(call)) -> Any:
+        """record surrounds the sampling only after its description, because its wrapper would count as a patch."""
         if call.method != keys.SAMPLING or self.is_divided:
             return call.run()
         try:
             self._obstacle = self._describe(call)
             if self._obstacle:
-                return call.run()
+                return record(call, Call.run)
             self._outcome = Outcome()
-            value = steps.replace_sampler(call, self._sample).run()
+            value = record(call, lambda recorded: steps.replace_sampler(recorded, self._sample).run())
         finally:
             self._dispatcher.post(events.SharingEnded(self.partner, self._obstacle))
         if self.is_divided:
@@ -198,6 +202,8 @@ class SharedSampling:
             shares[wording.THIS_GPU] += other.count_rows(x_in)
         else:
             shares[self.partner.gpu] = other.count_rows(x_in)
+            if not self._step_count:
+                self.first_own_rows = len(own.conditions), len(x_in[own.images])
         listed = [{"node_name": name, "share": count} for name, count in shares.items()]
         self._outcome.record({"shares": json.dumps(listed)}, time.perf_counter() - step_start)
         self._step_count += 1

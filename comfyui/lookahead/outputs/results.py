@@ -8,6 +8,7 @@ from __future__ import annotations
 import random
 from typing import Any, TypedDict
 
+import comfy.model_management
 import numpy as np
 import torch
 
@@ -22,6 +23,9 @@ from .lineage import Traced
 from .shown import Shown
 
 Generators = dict[str, Any]  # The states of the global random generators, by name.
+# A worker with another kind of device than ComfyUI's sends this name instead of its device's. Its value is a pair: the
+# worker's own state, and the seed or the state that the generator of ComfyUI's device would have.
+COUNTERPART = "counterpart"
 
 
 class Conditions(TypedDict):
@@ -95,6 +99,18 @@ def read_generators() -> Generators:
     kind, words, *rest = np.random.get_state()
     states = {name: state.numpy().tobytes() for name, state in call_results.read_generators().items()}
     return {**states, "python": random.getstate(), "numpy": (kind, np.asarray(words).tolist(), *rest)}
+
+
+def resolve_counterpart(sent: Generators) -> Generators:
+    """Returns a worker's generators with the names and the states that they have in ComfyUI."""
+    states = {name: state for name, state in sent.items() if name != COUNTERPART}
+    device = comfy.model_management.get_torch_device()
+    if COUNTERPART in sent and device.type != "cpu" and device.type in call_results.list_generators():
+        _, state = sent[COUNTERPART]
+        if isinstance(state, int):
+            state = torch.Generator(device).manual_seed(state).get_state().numpy().tobytes()
+        states[device.type] = state
+    return states
 
 
 def set_generators(states: Generators) -> None:

@@ -11,15 +11,18 @@ import comfy.utils
 import torch
 from installation.test_single_pc import give_flags
 
+from comfyui.host import values
 from comfyui.lookahead.child import launch
 from comfyui.lookahead.child.noise import NoiseSupply, UnknownDraw
 from comfyui.lookahead.child.questions import Questions
 from comfyui.lookahead.driver.processes import noise, process
+from comfyui.lookahead.outputs import results
 from comfyui.lookahead.protocol import gpu_choice
 from comfyui.lookahead.protocol.gpu_choice import CUDA, HIP, LEVEL_ZERO, ONEAPI
 
 CPU = torch.device("cpu")
 REAL_RANDN = torch.randn
+SEED = 1 << 63
 # This is ComfyUI's function without the case of a missing seed. It is told whether its latent is on the CPU.
 SAMPLING_CODE = """
 def default_noise_sampler(is_on_cpu, seed):
@@ -144,6 +147,31 @@ class NoiseBySeed(unittest.TestCase):
             drawn.append(torch.randn_like(drawn[0]))
         generator = OtherGenerator().manual_seed(3)
         self.assertTrue(all(each.equal(torch.randn(32, generator=generator)) for each in drawn))
+
+    def test_comfyuis_generator_continues_as_if_it_had_run_the_node(self):
+        for count in (0, 2):
+            supply = self.supply("cuda")
+            alone = OtherGenerator().manual_seed(SEED)
+            with supply.supplying():
+                torch.manual_seed(SEED)
+                for _ in range(count):
+                    torch.randn(32)
+                    REAL_RANDN(32, generator=alone)
+            sent = supply.read_generators()
+            self.assertTrue(values.is_data(sent))
+            with (
+                mock.patch("comfy.model_management.get_torch_device", return_value=torch.device("cuda")),
+                mock.patch.object(torch, "Generator", lambda _: OtherGenerator()),
+                mock.patch.object(torch.cuda, "set_rng_state") as set_state,
+            ):
+                results.set_generators(results.resolve_counterpart(sent))
+            self.assertTrue(set_state.call_args.args[0].equal(alone.get_state()), count)
+
+    def test_a_comfyui_on_the_cpu_gets_no_state_of_a_gpu(self):
+        supply = self.supply("cpu")
+        supply._device = torch.device("mps")
+        with mock.patch.object(results, "read_generators", return_value={"cpu": b"1", "mps": b"2"}):
+            self.assertEqual(results.resolve_counterpart(supply.read_generators()), {"cpu": b"1"})
 
     def test_a_sampler_gets_the_seed_that_comfyuis_device_would_choose(self):
         module = {"__name__": "comfy.k_diffusion.sampling", "torch": torch}

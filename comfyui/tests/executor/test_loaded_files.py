@@ -66,6 +66,16 @@ class Stamps(unittest.TestCase):
         path.unlink()
         self.assertEqual(self.loaded.find_changes({}), ([], []))
 
+    def test_a_reference_gets_the_stamps_from_the_time_of_loading(self):
+        self.write("vae/a.safetensors")
+        self.write("embeddings/b.safetensors")
+        prompt = self.run_node(vae_name="a.safetensors")
+        self.loaded.record(node("Encode", text=["2", 0]), {"text": ["embedding:b"]})
+        before = self.loaded.list_stamps(prompt)
+        self.write("vae/a.safetensors").write_bytes(b"shorter")
+        self.write("embeddings/b.safetensors").write_bytes(b"shorter")
+        self.assertEqual((len(before), self.loaded.list_stamps(prompt)), (2, before))
+
     def test_hidden_prompt_loads_no_file(self):
         self.write("vae/a.safetensors")
         prompt = {"1": node("VAELoader", vae_name="a.safetensors")}

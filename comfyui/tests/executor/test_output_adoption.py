@@ -59,6 +59,10 @@ class GuestsResult(unittest.TestCase):
         with self.assertLogs("distorch", "ERROR"):
             self.assertEqual(self.run_node(shown={"images": [entry]}), [["ComfyUI's"]])
 
+    def test_a_guest_with_another_kind_of_device_is_adopted(self):
+        states = {results.COUNTERPART: (b"its own state", 7)}
+        self.assertEqual(self.run_node(generators_before=states, generators_after=states), [["the guest's"]])
+
     def test_its_paths_are_never_read(self):
         with mock.patch.object(file_stamps, "stamp") as stamp:
             self.assertEqual(self.run_node(files={"chosen/by/the/guest": (1,)}), [["the guest's"]])

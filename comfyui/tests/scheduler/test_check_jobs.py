@@ -23,6 +23,7 @@ from comfyui.lookahead.driver.effects import Effects
 from comfyui.lookahead.driver.job_data.preparation import JobData
 from comfyui.lookahead.driver.planning import files
 from comfyui.lookahead.driver.planning.plans import Entry
+from comfyui.lookahead.driver.processes import repeats
 from comfyui.lookahead.driver.processes.repeats import OwnResult, OwnResults, Repeat
 from comfyui.lookahead.outputs import replaced_code
 from comfyui.lookahead.view import health
@@ -58,7 +59,7 @@ class WithChecker(Script):
         super().setUp()
         folder = self.enterContext(tempfile.TemporaryDirectory())
         self.enterContext(mock.patch.dict(os.environ, DISTORCH_TEST_USER=folder))
-        self.stamp = self.enterContext(mock.patch.object(files, "stamp", return_value={}))
+        self.stamps = {}  # Of the files that ComfyUI has loaded.
         self.identify = self.enterContext(mock.patch.object(files, "identify", return_value=[]))
         self.replaced_code = self.enterContext(mock.patch.object(model_changes, "find_replaced_code", return_value=""))
         self.enterContext(mock.patch.dict(nodes.NODE_CLASS_MAPPINGS, LoraLoader=LoraLoader))
@@ -86,7 +87,7 @@ class WithChecker(Script):
             model = model_changes.OwnModel(object, other_cause, has_rounded_guidance, rounding.Arithmetic(), 1)
             sampled = OwnResult([[{"samples": X}]], make_steps(), model, returns_sampling=True)._replace(**fields)
             results = {"sampler": sampled, "decode": OwnResult([[IMAGE]], None)}
-            own = OwnResults(results, code or {}, dict.fromkeys(item.prompt, self.stamp.return_value))
+            own = OwnResults(results, code or {}, self.stamps)
             self.post(events.ReferenceMade(Reference(item, own, frozenset(results), is_complete)))
         self.tick()
         return is_wanted
@@ -94,16 +95,19 @@ class WithChecker(Script):
     def make_item(self, prompt):
         return self.find_item(Entry(0, graph.digest([prompt, self.identify.return_value]), prompt, {}, ["save"]))
 
-    def answer(self, error=0.0, image=IMAGE, latent=X, **changes):
-        """Ends the running check with the results of its worker."""
-        job = self.job
-        data = self.effects.jobs[job.id] = JobData(job)
-        sampled = {"outputs": [[{"samples": latent}]], "first_steps": make_steps(error, **changes)}
-        data.repeat = Repeat({"sampler": sampled, "decode": {"outputs": [[image]], "generators_after": {}}}, [{}])
-        end = {"type": "end", "id": job.id, "failure": None, "failed_node": "", "finished": []}
+    def answer(self, error=0.0, image=IMAGE, latent=X, failure=None, decoded=None, **changes):
+        """Ends the running check with the results of its worker. decoded replaces the decoder's entry."""
+        self.receive(error, image, latent, decoded, **changes)
+        end = {"type": "end", "id": self.job.id, "failure": failure, "failed_node": "", "finished": []}
         with mock.patch.object(automatic, "log"):
             self.effects.children.note_job_message(end, b"")
         self.tick()
+
+    def receive(self, error, image=IMAGE, latent=X, decoded=None, **changes):
+        data = self.effects.jobs[self.job.id] = JobData(self.job, results=mock.Mock())
+        sampled = {"outputs": [[{"samples": latent}]], "first_steps": make_steps(error, **changes)}
+        decoded = {"decode": {"outputs": [[image]], "generators_after": {}}} if decoded is None else decoded
+        data.repeat = Repeat({"sampler": sampled, **decoded}, [{}])
 
     def list_repeats(self):
         return [job for job in self.list_sent(Purpose.CHECK) if job.reference]
@@ -156,7 +160,7 @@ class Checks(WithChecker):
             self.answer(1.4, **changes)
             self.assertIn(f"but {cause}", self.describe()["lines"][0])
         self.offer(9)
-        self.stamp.return_value = {"path": (1, 2)}
+        self.stamps[files.Reference("", "vae.safetensors")] = {"path": (1, 2)}
         self.answer(1.4)
         self.assertIn("but a change of the file", self.describe()["lines"][0])
 
@@ -165,6 +169,39 @@ class Checks(WithChecker):
         self.answer(denoised=[])
         self.assertEqual((self.read(), self.describe()["lines"][0][-9:]), (("unchecked", 1), "compared."))
         self.assertTrue(self.state.may_take(self.state.latest.plan, self.GPU.name))
+
+    def test_a_lost_result_leaves_only_its_own_node_inconclusive(self):
+        self.offer()
+        self.answer(decoded={"decode": None})
+        self.assertEqual(self.read()[0], "unchecked")
+        self.assertRegex(self.describe()["lines"][0], "VAEDecode.* cannot be compared")
+        self.offer(2.0)
+        self.answer(1.4, decoded={"decode": None})
+        self.assertEqual(self.read()[0], "excluded")
+
+    def test_a_job_that_fails_after_its_forward_can_exclude_but_not_pass(self):
+        for error, state in ((0.0, "unchecked"), (1.4, "excluded")):
+            self.offer(error)
+            self.answer(error, decoded={}, failure=repeats.refuse("its result is not finite"))
+            self.assertEqual(self.read()[0], state)
+
+    def test_a_wrong_forward_excludes_although_its_child_then_crashes(self):
+        self.offer()
+        self.receive(1.4, decoded={})
+        child = self.effects.children._running[0] = mock.Mock(gpu=self.GPU.name, output=())
+        with mock.patch.object(self.job, "is_guest", False), self.assertLogs("distorch", "WARNING"):
+            self.effects.children._note_exit(0, child, 1)
+        self.assertEqual(self.checker.list_excluded([self.GPU]), (self.GPU.name,))
+
+    def test_an_emptied_cache_frees_the_reference(self):
+        self.offer()
+        self.post(events.CacheEmptied())
+        self.assertIsNone(self.state.proofs.reference)
+
+    def test_only_comfyuis_rows_of_a_shared_forward_are_compared(self):
+        self.offer()
+        self.answer(denoised=[torch.ones(4), -torch.ones(4)])
+        self.assertEqual(self.read()[0], "checked")
 
     def test_a_wrong_decoder_excludes_unless_a_pack_could_be_the_cause(self):
         for pack_node, state in (("PatchVAE", "unchecked"), ("", "excluded")):

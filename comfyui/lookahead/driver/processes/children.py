@@ -113,6 +113,10 @@ class Children:
                 child.await_exit(EXIT_SECONDS)
 
     def _note_exit(self, child_id: int, child: Child, code: int) -> None:
+        if self.find(child_id) is child:  # After a stop, its successor may have that GPU's job.
+            for job_id, data in dict(self._jobs).items():
+                if data.job.gpu == child.gpu and not data.job.is_guest:
+                    self.judge_partial_repeat(job_id)
         child.has_job = False
         self._post(events.ChildExited(child_id, code, tuple(child.output)))
 
@@ -176,6 +180,8 @@ class Children:
         elif message["type"] == "computed":
             self._post(events.JobComputed(message["id"]))
         elif message["type"] == "end":
+            if message["failure"]:
+                self.judge_partial_repeat(message["id"])
             failure = message["failure"] or self._judge_repeat(message["id"])
             cause = failures.parse_failure(failure) if failure else None
             self._post(events.JobEnded(message["id"], cause, message["failed_node"], frozenset(message["finished"])))
@@ -205,6 +211,17 @@ class Children:
             except OSError as error:
                 event = events.AnswerReceived(message["id"], data.answers.size, storage_error=str(error))
         self._post(event)
+
+    def judge_partial_repeat(self, job_id: int) -> None:
+        """Compares the results that a failed spot check has sent, because a wrong one excludes its GPU even so."""
+        data = self._find_usable(job_id)
+        if data is None or data.results is None or data.job.reference is None or data.job.is_proof or data.job.is_done:
+            return
+        try:
+            repeat = data.repeat._replace(is_partial=True)
+            self._post(events.ExclusionsRead(self._checks.conclude(data.job, repeat, data.has_other_version)))
+        except Exception:  # The job's end must still be reported.
+            log.debug("distorch: cannot compare the results of a check on %s", data.job.gpu, exc_info=True)
 
     def _judge_repeat(self, job_id: int) -> messages.JobFailure | None:
         """Compares the results of a check that has ended. Returns why they do not prove a worker's other code."""

@@ -216,6 +216,8 @@ class Guests:
         with self._lock:
             run = self._runs.pop(job_id, None)
         if run is not None:
+            run.data.has_other_version = self._versions.differs(run.action.job.gpu)
+            self._children.judge_partial_repeat(job_id)
             self._post(events.JobEnded(job_id, failure, failed_node))
 
     def _hand_over(self, run: _Run) -> None:
@@ -386,10 +388,10 @@ class Guests:
 
     def _conclude(self, link: Link, run: _Run, end: messages.End) -> None:
         job = run.action.job
+        run.data.has_other_version = self._versions.differs(job.gpu)
         if run.refusal is not None:
             end = {**end, "failure": run.refusal, "failed_node": "", "finished": []}
-        elif end["failure"] is None and job.reference is not None and self._versions.differs(job.gpu):
-            run.data.has_other_version = True
+        elif end["failure"] is None and job.reference is not None and run.data.has_other_version:
             if job.is_proof and not run.is_cancelled.is_set():
                 end["failure"] = self._versions.judge(job, run.data.repeat.nodes, run.differing, *_read_sources(link))
         self._children.note_job_message(end, b"")

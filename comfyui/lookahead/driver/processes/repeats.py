@@ -54,7 +54,7 @@ class OwnResults:
 
     nodes: Mapping[str, OwnResult]
     code: Mapping[str, str]  # See ReplacedCode.describe.
-    stamps: Mapping[str, object]  # By node: those of its files.
+    stamps: Mapping[files.Reference, files.Stamps]  # Those that the prompt's files had when ComfyUI loaded them.
 
 
 class Repeat(NamedTuple):
@@ -62,6 +62,7 @@ class Repeat(NamedTuple):
 
     nodes: Mapping[str, Any]  # Each is an outputs.results.Result, or None if it is lost.
     codes: list[dict[str, str]]  # The different results of ReplacedCode.describe before those nodes.
+    is_partial: bool = False  # The job has failed after those nodes.
 
 
 def describe_own(outputs: list[list[Any] | None], sampling: OwnResult | None) -> OwnResult:
@@ -101,8 +102,7 @@ def read_repeat(job: Job, sent: NodeResults) -> Repeat:
 
 
 def has_changed_files(job: Job) -> bool:
-    stamps = read_own(job).stamps
-    return any(files.stamp(value) != stamps[node] for node, value in job.cut.prompt.items() if node not in job.cut.sent)
+    return any(files.stamp_reference(reference) != stamps for reference, stamps in read_own(job).stamps.items())
 
 
 def judge_replacements(job: Job, repeat: Repeat, post: Callable[[events.Event], object]) -> messages.JobFailure | None:

@@ -34,7 +34,7 @@ class Alone(Way):
             return
         self._counter = Counter.begin(self._dispatcher, self._item)
         self._dispatcher.post(events.TurnPlaced())
-        self._reference = ReferenceRecorder.begin(self._dispatcher, self._item)
+        self._reference = ReferenceRecorder.begin(self._dispatcher, self._running)
 
     async def run_node(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
         handler = None if self._reference is None else functools.partial(self._reference.handle, node)

@@ -5,7 +5,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Set
+import functools
+from collections.abc import Callable, Collection, Mapping, Set
 from typing import Any
 
 from ....forwards import call_cache
@@ -16,6 +17,7 @@ from ...core.timing.forecast import HERE
 from ...driver.dispatcher import Dispatcher
 from ..counting import Counter
 from ..local import Call
+from ..reference import ReferenceRecorder
 from ..running import RunningPrompt
 from ..shared_steps import SharedSampling
 from .way import FindOutputs, Way
@@ -29,16 +31,24 @@ class SharedForward(Way):
         super().__init__(dispatcher, running)
         self._samplings = samplings
         self._counter = Counter(is_on=False)
+        self._reference: ReferenceRecorder | None = None
 
     def begin(self) -> None:
         self._counter = Counter.begin(self._dispatcher, self._item)
         self._dispatcher.post(events.TurnPlaced())
         self._running.partners.update(sampling.partner.gpu for sampling in self._samplings.values())
+        self._reference = ReferenceRecorder.begin(self._dispatcher, self._running, is_shared=True)
 
     async def run_node(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
-        sampling = self._samplings.get(node)
-        with call_cache.handling(None if sampling is None else sampling.handle), self._counter.counting():
+        with call_cache.handling(self._make_handler(node)), self._counter.counting():
             return await call(instance, inputs)
+
+    def _make_handler(self, node: str) -> Callable[[call_cache.Call], Any] | None:
+        sampling = self._samplings.get(node)
+        if self._reference is None:
+            return None if sampling is None else sampling.handle
+        record = functools.partial(self._reference.handle, node)
+        return record if sampling is None else functools.partial(sampling.handle, record=record)
 
     def describe_sampling(self, sampler: str) -> events.SamplingEnded:
         sampling = self._samplings.get(sampler)
@@ -51,3 +61,8 @@ class SharedForward(Way):
 
     def finish(self, computed: Set[str], find_outputs: FindOutputs) -> None:
         self._counter.report(self._dispatcher)
+        if self._reference is not None:
+            for node, sampling in self._samplings.items():
+                if sampling.first_own_rows is not None:
+                    self._reference.keep_only_rows(node, *sampling.first_own_rows)
+            self._reference.finish(computed, find_outputs)
