@@ -24,7 +24,6 @@ from comfyui.lookahead.core.retries.failures import Failure
 from comfyui.lookahead.core.scheduler import Scheduler
 from comfyui.lookahead.core.state import WINDOW
 from comfyui.lookahead.core.timing.estimates import TOGETHER, Estimates
-from comfyui.lookahead.core.workers.job import Purpose
 from comfyui.lookahead.driver.planning.plans import Entry, Plans
 from comfyui.lookahead.view import overview
 
@@ -104,7 +103,7 @@ class Script(unittest.TestCase):
     def carry_out(self, action):
         if isinstance(action, actions.PrepareJob):
             self.post(self.prepare(action))
-        elif isinstance(action, actions.SendJob) and action.job.purpose is Purpose.READINESS and self.PASSES_READINESS:
+        elif isinstance(action, actions.SendJob) and action.job.is_built_in and self.PASSES_READINESS:
             self.post(events.JobEnded(action.job.id))
         elif isinstance(action, actions.UnloadChild):
             self.unloading.add(action.child)

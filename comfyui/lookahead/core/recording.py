@@ -62,7 +62,7 @@ def _describe_origin(state: State, running: Running, node: str, made: Origin) ->
         return Sampling("here", (origin.name,), Engine.COMFYUI, seconds)
     job = running.taken_job
     is_early = has_run and job is not None and not job.purpose.is_awaited
-    version = state.versions.of_guests.get(origin.name) if origin.engine is Engine.COMFYUI else None
+    version = state.proofs.versions.get(origin.name) if origin.engine is Engine.COMFYUI else None
     number = "" if version is None else version.number
     return Sampling("elsewhere", (origin.name,), origin.engine, seconds, is_early, comfyui_version=number)
 

@@ -14,9 +14,9 @@ from unittest import mock
 import execution
 import nodes
 
+from comfyui.checking import store
 from comfyui.lookahead.child import guest_defaults
-from comfyui.lookahead.core.retries.versions import omit_numbers
-from comfyui.lookahead.driver import stored_proofs
+from comfyui.lookahead.core.retries.proofs import omit_numbers
 from comfyui.lookahead.driver.planning import functions, version_keys
 from comfyui.lookahead.driver.processes import guest_versions
 from comfyui.lookahead.protocol import guest
@@ -87,18 +87,20 @@ class Store(unittest.TestCase):
     def test_a_proof_outlasts_a_restart_for_its_two_versions(self) -> None:
         folder = self.enterContext(tempfile.TemporaryDirectory())
         self.enterContext(mock.patch.dict(os.environ, DISTORCH_TEST_USER=folder))
-        pathlib.Path(folder, stored_proofs.FILE.name).write_bytes(b"[1, {")
-        stored_proofs.Store().add("pair", "key")
-        restarted = stored_proofs.Store()
-        self.assertEqual((restarted.list_keys("pair"), restarted.list_keys("other")), ({"key"}, set()))
+        pathlib.Path(folder, store.FILE).write_bytes(b"[1, {")
+        proofs = store.StoredProofs()
+        with self.assertLogs("distorch", "WARNING"):
+            proofs.add("pair", "key")
+        self.assertEqual((proofs.list_keys("pair"), proofs.list_keys("other")), ({"key"}, set()))
+        self.assertEqual(store.Store(os.path.join(folder, store.FILE)).list_proofs(), [("pair", "key")])
 
     def test_long_keys_evict_the_oldest_ones_and_keep_the_file_readable(self) -> None:
         folder = self.enterContext(tempfile.TemporaryDirectory())
         self.enterContext(mock.patch.dict(os.environ, DISTORCH_TEST_USER=folder))
-        store = stored_proofs.Store()
         for letter in "abc":
-            store.add("pair", letter * (stored_proofs.MAX_STORED_BYTES // 3))
-        self.assertEqual({key[0] for key in stored_proofs.Store().list_keys("pair")}, {"b", "c"})
+            store.StoredProofs().add("pair", letter * (store.MAX_PROOF_BYTES // 3))
+        restarted = store.Store(os.path.join(folder, store.FILE))
+        self.assertEqual([key[0] for _, key in restarted.list_proofs()], ["b", "c"])
 
 
 class Functions(unittest.TestCase):

@@ -291,8 +291,8 @@ class Digests(unittest.TestCase):
         self.require_digest(cache, b"old")
 
     def test_bad_names_and_a_damaged_cache_are_ignored(self):
-        (self.root / digests.CACHE_NAME).write_text("[")
-        names = ["../" + digests.CACHE_NAME, str(self.file), "missing.gguf", "\0"]
+        (self.root / digests.FILE.name).write_text("[")
+        names = ["../" + digests.FILE.name, str(self.file), "missing.gguf", "\0"]
         cache = digests.DigestCache()
         self.assertEqual(cache.describe(names, 120), {name: {} for name in names})
         self.require_digest(cache, b"old")

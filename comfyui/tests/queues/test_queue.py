@@ -71,6 +71,17 @@ class Queue(Scene):
         result = self.rig.run_queue(prompts)[1]
         self.assert_local(result)
         self.assertLess(measure_error(result.values, 2 * self.rig.alone.run(prompts[1]).values), MAX_ROUNDING)
+        self.comfyui.run(make_prompt())
+        self.rig.settle()
+        self.assertIn("(KSampler) gives another result there", self.rig.read_status()["gpus"][0]["engine_text"])
+
+    def test_a_worker_serves_after_it_has_repeated_a_workflow_without_a_harmless_replacement(self):
+        self.addCleanup(self.comfyui.request, "/distorch/retry", {})
+        self.comfyui.request("/probe/replace-function", {"factor": 1})
+        self.addCleanup(self.comfyui.request, "/probe/replace-function", {"factor": 0})
+        self.assert_local(self.rig.run_queue(make_prompts(2))[1])
+        self.rig.warm_up(make_prompt())
+        self.assert_served(self.run_and_compare(make_prompts(2))[1])
 
     def test_a_waiting_prompt_shows_its_jobs_previews(self):
         previews.assert_live(self, self.rig, make_prompt())

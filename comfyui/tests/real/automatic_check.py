@@ -68,7 +68,7 @@ class AutomaticCheck(SecondGPU):
         super().setUp()
 
     def reset(self) -> None:
-        """Has ComfyUI forget its models, its kept forward and all outcomes."""
+        """Has ComfyUI forget its models, its reference and all outcomes."""
         self.comfy.post("/free", {"free_memory": True})
         for _ in range(2):  # ComfyUI may free its cache only after the first prompt
             g = Graph()
@@ -147,7 +147,7 @@ class AutomaticCheck(SecondGPU):
         self.assert_passes(g)
         kept = self.image(*self.queue([g]))
         self.assert_passes(self.prompt(2))
-        self.assertEqual(self.image(*self.queue([self.prompt()])), kept, "keeping a forward changes no result")
+        self.assertEqual(self.image(*self.queue([self.prompt()])), kept, "keeping a reference changes no result")
         self.assertEqual(self.log().count("passed the automatic check"), 1)
 
     def test_a_node_may_copy_the_options(self) -> None:
@@ -219,7 +219,7 @@ class AutomaticCheck(SecondGPU):
         inputs = g[g.sampler[0]]["inputs"]
         inputs["denoise"] = g.add("DistorchTestDriftingNumber", comfyui=1.0, child=0.1)
         g[inputs["positive"][0]]["inputs"]["guidance"] = g.add("DistorchTestDriftingNumber", comfyui=3.5, child=90.0)
-        self.assert_passes(g)
+        self.assert_inconclusive(g, "changes between runs")
 
     def test_e_other_lora_in_the_child(self) -> None:
         name = "final_layer.linear"

@@ -10,6 +10,7 @@ from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.actions import Choice
 from comfyui.lookahead.core.placement.routes import Engine
 from comfyui.lookahead.core.queued import Held
+from comfyui.lookahead.core.retries.proofs import Reference
 from comfyui.lookahead.core.timing.estimates import TOGETHER
 from comfyui.lookahead.core.timing.forecast import HERE, forecast_shared_speedup
 from comfyui.lookahead.view import route_view
@@ -314,9 +315,8 @@ class Executor:
         yield from self._compute(reports_steps=SAMPLER in item.plan.loaders)
         if item.plan.movable:
             world.post(events.ForwardsCounted(prompt.model.forwards_per_step))
-            for gpu in world.household.gpus[1:]:
-                subject = gpu.name, prompt.model
-                world.checks.setdefault(subject, events.Check(gpu.name, item, subject))
+            if world.list_unchecked(item):
+                world.post(events.ReferenceMade(Reference(item, None, frozenset([SAMPLER]), is_complete=False)))
         return HERE, Engine.COMFYUI
 
     def _compute(self, reports_steps):

@@ -11,7 +11,6 @@ from comfyui.lookahead.core.gpus import Household
 from comfyui.lookahead.core.placement.routes import Cause, Engine
 from comfyui.lookahead.core.timing.estimates import TOGETHER
 from comfyui.lookahead.core.timing.forecast import HERE
-from comfyui.lookahead.core.workers.job import Purpose
 
 from .workflows import SAMPLER
 
@@ -209,7 +208,7 @@ class Invariants:
         require(self._children.get(child, "") == opened, "a direct job and its child have the same GPU")
         others = [other for other in self._sent.values() if other.gpu == job.gpu and other.id not in self._cancelled]
         require(not others, "a GPU has one job at a time")
-        if job.purpose is not Purpose.READINESS:
+        if not job.is_built_in:
             self._with_models.add(child)
         self._prepared.remove(job.id)
         self._sent[child] = job

@@ -77,7 +77,7 @@ class World:
         self.queue = collections.deque()  # The prompts that wait in ComfyUI.
         self.guess = None  # The prompt that Run would queue.
         self.excluded = ()  # The GPUs that have failed a check.
-        self.checks = {}  # The due ones, by GPU and model. A finished one is None.
+        self.checked = set()  # The GPU and the model of each check that has ended.
         self.faults = random.Random(f"faults {household.seed}")
         self.loads = collections.Counter()  # By GPU.
         self.loaded = {}  # By GPU: the process that holds a model there, and that model.
@@ -255,6 +255,10 @@ class World:
         taken = int(self.executor.is_executing)
         self.post(events.QueueRead(state.revision, items, len(self.queue), taken, guess, latest))
 
+    def list_unchecked(self, item):
+        model = find_prompt(item).model
+        return frozenset(gpu.name for gpu in self.household.gpus[1:] if (gpu.name, model) not in self.checked)
+
     def read_household(self):
         listed = tuple(map(self._read_gpu, self.household.gpus[1:]))
         return _describe_household(listed, self.excluded, tuple(self._rated_slowdowns))
@@ -273,9 +277,11 @@ class World:
         self.read_queue()
         statuses = self.children.read_statuses()
         shortage = "its RAM is full" if len(self.children.list_processes()) >= self.household.max_children else ""
-        checks = [check for check in self.checks.values() if check]
+        proofs = self.scheduler.state.proofs
+        reference = proofs.reference
+        unchecked = reference and events.Unchecked(reference, self.list_unchecked(reference.item), proofs.ended_checks)
         quiet_seconds = QUIET_SHARE * (self.now - self._last_news)
-        tick = events.Tick(statuses, checks, shortage, starting_guests=self.children.read_starting_guests())
+        tick = events.Tick(statuses, unchecked, shortage, starting_guests=self.children.read_starting_guests())
         for reply in self.post(tick):
             if isinstance(reply, actions.TickAfter) and reply.seconds is not None:
                 self._tick_at = min(self._tick_at, self.now + max(MIN_TICK_SECONDS, quiet_seconds, reply.seconds))
@@ -317,6 +323,6 @@ class World:
         elif isinstance(action, actions.FreeCluster):
             self.unload(AGENT)
         elif isinstance(action, actions.FailCheck):
-            self.checks[action.subject] = None
+            self.checked.add((action.job.gpu, find_prompt(action.job.item).model))
         else:
             self.children.carry_out(action)
