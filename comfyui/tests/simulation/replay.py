@@ -46,16 +46,16 @@ def replay(segment):
     reader = _Reader(segment)
     scheduler = Scheduler()
     scheduler.state = reader.read(segment["state"])
-    for now, value, logged in map(json.loads, segment["steps"]):
+    for seconds, value, logged in map(json.loads, segment["steps"]):
         event = reader.read(value)
         error = None
         try:
-            actions = scheduler.step(now, event)
+            actions = scheduler.step(seconds, event)
         except Exception as raised:
             error = raised
             actions = scheduler.recover(event)
         reader.jobs.update({action.job.id: action.job for action in actions if getattr(action, "job", None)})
-        yield Step(now, event, actions, error, logged)
+        yield Step(seconds, event, actions, error, logged)
 
 
 def _find_class(name):
