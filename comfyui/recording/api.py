@@ -10,7 +10,7 @@ import gc
 import threading
 import traceback
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import torch
 
@@ -19,12 +19,9 @@ from ..forwards import model_calls
 from . import calls, recorder, tensors
 from . import state as recording_state
 from .graph import Graph, Value, Weight
-from .recorder import Backend, Recorder
+from .recorder import Backend, DeferringBackend, Recorder
 from .refusal import Refused
 from .tensors import Remote
-
-if TYPE_CHECKING:
-    from .deployment import Branch
 
 WEIGHT_DTYPES = (torch.float32, torch.bfloat16, torch.float16)  # agents convert between these when they load a weight
 # The causes of PyTorch's errors, by a part of their text. Without fullgraph, compiled code is recorded uncompiled.
@@ -84,7 +81,7 @@ def call(backend: Backend, function: Callable, /, *args: Any, **kwargs: Any) -> 
     if outer is not None and (outer.backend is None or _parent(outer.backend) is _parent(backend)):
         return function(*args, **kwargs)
     if outer is None and (scheduler := model_calls.find_scheduler(_parent(backend))):
-        return scheduler(cast("Branch", backend).defer(function, args, kwargs))
+        return scheduler(cast(DeferringBackend, backend).defer(function, args, kwargs))
     # The pause lasts until the recorded values are freed, so that no collection has to visit them.
     with recording_state.collector.paused():
         return _record_and_compute(backend, function, args, kwargs)

@@ -17,17 +17,19 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from numbers import Number
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from .. import boundary
+from ..forwards.model_calls import ModelCall
 from . import calls, graph, masks, reading, rewrites
 from . import state as recording_state
 from .ahead import is_equal
 from .calls import Call, TensorType
 from .graph import Graph, Input, Macro, Value, Weight
+from .interfaces import Capture, ModuleCache, WeightFinder
 from .refusal import Refused
 from .tensors import (
     Remote,
@@ -41,11 +43,6 @@ from .tensors import (
     type_of,
     wrap,
 )
-
-if TYPE_CHECKING:
-    from .capture import Capture
-    from .pack_weights import Finder
-    from .reuse import ModuleCache
 
 log = logging.getLogger("distorch")
 aten = torch.ops.aten
@@ -74,6 +71,13 @@ class Backend(Protocol):
 
     def compute(self, graph: Graph) -> list[torch.Tensor]:
         """Returns the bytes of each output, as a uint8 tensor that owns its storage."""
+
+
+class DeferringBackend(Backend, Protocol):
+    """A backend whose calls a scheduler may overlap."""
+
+    def defer(self, function: Callable, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ModelCall:
+        """Returns a call that its receiver records, sends and waits for."""
 
 
 def scan(args: Iterable[Any], key: list[Any], tensors: list[torch.Tensor]) -> None:
@@ -182,9 +186,9 @@ class Recorder(TorchDispatchMode):
         self.depth = -1  # the length of PyTorch's stack of dispatch modes while this one is on top
         self.has_returned, self.has_ended = threading.Event(), threading.Event()  # the function, and the whole call
         self.observe: Callable[[int, torch.UntypedStorage], None] | None = None  # is told of every event
-        self.pack_weights: Finder | None = None  # turns the real weights of other packs into weights of the graph
+        self.pack_weights: WeightFinder | None = None
         self.module_cache: ModuleCache | None = None
-        self.capture: Capture | None = None  # the running one, which is told of every use of a real tensor
+        self.capture: Capture | None = None  # the running one
         self.ones: dict[torch.device, torch.Tensor] = {}  # the inputs that widening.py multiplies by
         self._events = 0
         self._first_position = next(_positions)

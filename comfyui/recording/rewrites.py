@@ -10,20 +10,18 @@ from __future__ import annotations
 
 import importlib
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
 from . import calls
 from .calls import Call, TensorType
 from .graph import Macro
+from .interfaces import Recorder
 from .refusal import Refused
 
-if TYPE_CHECKING:
-    from .recorder import Recorder
-
 aten = torch.ops.aten
-Rewrite = Callable[["Recorder", Any, Sequence[Any], dict[str, Any]], Any]
+Rewrite = Callable[[Recorder, Any, Sequence[Any], dict[str, Any]], Any]
 TypeOf = Callable[[torch.Tensor], TensorType]
 
 _COMPOSITE = torch._C.DispatchKey.CompositeImplicitAutograd
