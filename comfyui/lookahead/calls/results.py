@@ -78,3 +78,15 @@ def is_close(name: str, own: torch.Tensor, other: torch.Tensor) -> bool:
         return own.shape == other.shape
     scale = own.abs() if name == "sigmas" else own.abs().max()
     return bool(((own - other).abs() <= MAX_ROUNDING * scale).all() and scale.isfinite().all())
+
+
+def check_finite(value: Any) -> None:
+    """Raises ArithmeticError for a result with NaN or infinite values, as from a GPU that has only float16."""
+    if isinstance(value, (dict, list, tuple)):
+        for inner in value.values() if isinstance(value, dict) else value:
+            check_finite(inner)
+    elif getattr(value, "is_nested", False):
+        check_finite(list(value.unbind()))
+    elif isinstance(value, torch.Tensor) and value.is_floating_point() and value.numel():
+        if not all(limit.isfinite() for limit in value.aminmax()):  # Unlike isfinite, it needs no memory.
+            raise ArithmeticError("its result on that GPU is not finite")

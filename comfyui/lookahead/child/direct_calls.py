@@ -30,18 +30,6 @@ class TiledFallback(RuntimeError):
         super().__init__("the VAE needs tiles on that GPU for lack of memory, and tiles change the image")
 
 
-def check_finite(value: Any) -> None:
-    """Raises ArithmeticError for a result with NaN or infinite values, as from a GPU that has only float16."""
-    if isinstance(value, (dict, list, tuple)):
-        for inner in value.values() if isinstance(value, dict) else value:
-            check_finite(inner)
-    elif getattr(value, "is_nested", False):
-        check_finite(list(value.unbind()))
-    elif isinstance(value, torch.Tensor) and value.is_floating_point() and value.numel():
-        if not all(limit.isfinite() for limit in value.aminmax()):  # Unlike isfinite, it needs no memory.
-            raise ArithmeticError("its result on that GPU is not finite")
-
-
 def describe_traced_options(guider: Any) -> str:
     """Returns the options that torch.compile may build into a sampling's graphs, or "" if its model is not compiled.
 

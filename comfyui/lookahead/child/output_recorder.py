@@ -25,6 +25,7 @@ from ...prompts.job_planner import WEIGHT_TYPES
 from ..calls import first_steps, keys, pack_code, tracking
 from ..calls import results as call_results
 from ..calls.description import NoKey
+from ..calls.results import check_finite
 from ..core.queued import Inputs, Outputs
 from ..driver.hardware import memory
 from ..driver.job_data import answers
@@ -34,7 +35,7 @@ from ..outputs.lineage import Traced
 from ..protocol import guest, messages
 from ..variables.watch import Observation, VariableWatch
 from . import result_parts, row_server
-from .direct_calls import DirectCalls, TiledFallback, check_finite, describe_traced_options
+from .direct_calls import DirectCalls, TiledFallback, describe_traced_options
 from .executed_lines import ExecutedLines
 from .fresh_cache import Entry, FreshCache, describe_objects, describe_outputs
 from .fresh_models import FreshModels, WeightSamples
@@ -87,7 +88,7 @@ class OutputRecorder:
         direct: DirectCalls,
         report: Report,
         defer: Report | None,
-        exchange_rows: Callable[[int, bytes], bytes],
+        exchange_rows: Callable[[int, Any], Any],
     ) -> None:
         """defer is set in a guest. It sends the results of sampled nodes in the background."""
         self.entries = FreshCache(node_tracer.call_keys.digests.compute)

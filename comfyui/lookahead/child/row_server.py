@@ -13,23 +13,21 @@ import torch
 
 from ...forwards.call_cache import Call
 from ..calls import keys, results, steps
-from ..protocol import payload
 from ..variables.watch import VariableWatch
-from .direct_calls import check_finite
 from .must_stay import MustStay
 
 
 def serve(
     call: Call,
     key: keys.Key,
-    exchange: Callable[[bytes], bytes],
+    exchange: Callable[[steps.Greeting | steps.Answer], steps.Rows],
     check: Callable[[], None],
     variables: VariableWatch,
     warms_up: bool,
 ) -> NoReturn:
     """Answers until ComfyUI cancels the job.
 
-    exchange sends an answer, and returns the next steps.Rows. check raises an error if an answer must not be used.
+    exchange sends an answer, and returns the next rows. check raises an error if an answer must not be used.
     """
     greeting = steps.Greeting(
         key=key.whole,
@@ -37,10 +35,6 @@ def serve(
         surroundings=key.surroundings,
         rounded=results.read_rounded(call),
     )
-
-    def ask(answer: steps.Greeting | steps.Answer) -> steps.Rows:
-        rows: steps.Rows = payload.decode(exchange(payload.encode(answer, "the rows of a step")))
-        return rows
 
     def answer_forever(
         guider: Any, sigmas: torch.Tensor, extra_args: Any, _: Any, noise: torch.Tensor, *__: Any
@@ -56,7 +50,7 @@ def serve(
 
         if warms_up:  # Dynamic VRAM loads the weights in the first forward, for which no step should wait.
             compute({"conditions": list(guider.conds)[:1], "x": noise, "timestep": sigmas[0].expand(len(noise))})
-        rows = ask(greeting)
+        rows = exchange(greeting)
         with variables.watching(None, ()) as observation:
             outputs = compute(rows)
         if observation.obstacle:
@@ -64,8 +58,8 @@ def serve(
         answer = steps.Answer(outputs=outputs, variables=observation.usage)
         while True:
             check()
-            check_finite(answer["outputs"])
-            answer = steps.Answer(outputs=compute(ask(answer)), variables=None)
+            results.check_finite(answer["outputs"])
+            answer = steps.Answer(outputs=compute(exchange(answer)), variables=None)
 
     steps.replace_sampler(call, answer_forever).run()
     raise RuntimeError("this sampling has no steps")

@@ -262,9 +262,9 @@ class Worker:
         if self._gate is not None:
             self._gate.report_usage(is_working)
 
-    def _exchange_rows(self, job_id: int, answer: bytes) -> bytes:
+    def _exchange_rows(self, job_id: int, answer: Any) -> Any:
         self._report_usage(is_working=True)
-        return self._questions.exchange_rows(job_id, answer)
+        return payload.decode(self._questions.exchange_rows(job_id, payload.encode(answer, "the rows of a step")))
 
     def _send_control(self, message: Mapping[str, Any]) -> None:
         self._sender.send(message, is_control=True)

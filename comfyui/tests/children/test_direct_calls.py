@@ -13,7 +13,8 @@ import comfy.model_management
 import comfy.sd
 import torch
 
-from comfyui.lookahead.child.direct_calls import DirectCalls, TiledFallback, check_finite
+from comfyui.lookahead.calls.results import check_finite
+from comfyui.lookahead.child.direct_calls import DirectCalls, TiledFallback
 from comfyui.lookahead.child.noise import Drawn, NoiseSupply, UnknownDraw
 from comfyui.lookahead.driver.hardware import memory
 from comfyui.lookahead.driver.planning import files
