@@ -588,3 +588,9 @@ def _items(answer, key: str) -> list[dict]:
             "internal",
         )
     return found
+
+
+def list_named(answer, key: str) -> list:
+    """Returns the entries with a name from the coordinator's list of nodes, models or deployments."""
+    found = answer.get(key) if isinstance(answer, dict) else answer
+    return [v for v in found or [] if isinstance(v, dict) and "name" in v]

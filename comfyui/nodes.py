@@ -13,17 +13,16 @@ from typing import TypeVar
 
 from . import gantt, same
 from .endpoint import state as endpoint_state
-from .node_classes import local_demo
+from .node_classes import CATEGORY, local_demo
 from .node_classes import state as node_classes_state
 from .endpoint import causal_loading, coded_state, exclusion, namesakes, outage
 from .forwards import outcome
 from .models import diffusion
 from .recording import loading, storage
 from .endpoint import precision as precisions
-from .cluster import ANY, DEMO, DEPLOYMENT, NOTHING, USUAL, memory_size, seconds, size
+from .cluster import ANY, DEMO, NOTHING, USUAL, list_named, memory_size, seconds, size
 from .errors import ClusterError, NeedsLocalModel, shown
 
-CATEGORY = "distorch"
 WORKLOAD = "DISTORCH_WORKLOAD"
 GB = 1 << 30  # as virtual VRAM is given in everywhere
 DTYPES = diffusion.DTYPES
@@ -424,7 +423,7 @@ def status_text() -> str:
         "",
         "nodes",
     ]
-    for n in listed(client.get("/v1/nodes"), "nodes"):
+    for n in list_named(client.get("/v1/nodes"), "nodes"):
         lines.append(f"  {n['name']}: {n.get('state', '')}, {n.get('address', '')}")
         for d in n.get("devices") or []:
             if d.get("lost"):
@@ -434,14 +433,14 @@ def status_text() -> str:
                 f"    {d.get('name', '')}: {d.get('model') or d.get('kind', '')}, {memory_size(d.get('memory') or 0)}, {memory_size(d.get('free') or 0)} free; {', '.join(d.get('class') or [])}"
             )
     lines += ["", "models"]
-    for m in listed(client.get("/v1/models"), "models"):
+    for m in list_named(client.get("/v1/models"), "models"):
         said = f"; {m['problem']}" if m.get("problem") else ""
         blocks = f", {m['blocks']} blocks" if m.get("blocks") else ""  # a LoRA has none
         lines.append(
             f"  {m['name']}: {m.get('architecture', '')} {m.get('variant', '')}, {size(m.get('bytes') or 0)}{blocks}{said}"
         )
     lines += ["", "deployments"]
-    for d in listed(client.get("/v1/deployments"), "deployments"):
+    for d in list_named(client.get("/v1/deployments"), "deployments"):
         step = (d.get("forecast") or {}).get("step_s")
         lines.append(
             f"  {d['name']}: {d.get('state', '')}"
@@ -454,11 +453,6 @@ def status_text() -> str:
         if d["name"] in endpoint_state.cluster.last:
             lines.append(f"    last run: {endpoint_state.cluster.last[d['name']]}")
     return "\n".join(lines)
-
-
-def listed(answer, key: str) -> list:
-    found = answer.get(key) if isinstance(answer, dict) else answer
-    return [v for v in found or [] if isinstance(v, dict) and "name" in v]
 
 
 class Plan:

@@ -22,7 +22,8 @@ from typing import Any
 
 import torch
 
-from .. import boundary, connection, nodes
+from .. import boundary, connection
+from ..cluster import list_named
 from ..endpoint import agent_errors
 from ..endpoint import state as endpoint_state
 from ..errors import ClusterError
@@ -190,7 +191,7 @@ def _describe_cluster(clean: Callable[..., str]) -> dict[str, Any]:
         client = endpoint_state.cluster.client()
         found["version"] = client.get("/v1", TIMEOUT_SECONDS).get("version")
         found["pcs"] = [
-            _describe_pc(node, clean) for node in nodes.listed(client.get("/v1/nodes", TIMEOUT_SECONDS), "nodes")
+            _describe_pc(node, clean) for node in list_named(client.get("/v1/nodes", TIMEOUT_SECONDS), "nodes")
         ]
         listed = client.get("/v1/summary", TIMEOUT_SECONDS).get("machines") or []
         found["states"] = {pc["name"]: pc.get("state") for pc in listed}

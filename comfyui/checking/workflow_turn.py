@@ -28,7 +28,7 @@ from ..lookahead.driver.dispatcher import Dispatcher
 from ..lookahead.driver.planning import catalog, files
 from ..lookahead.executor.local import Call, Evaluator, Unavailable, run_now
 from ..lookahead.executor.turn import Turn
-from ..node_classes import quality_report
+from ..node_classes import loaders, quality_report
 from ..prompts import graph
 from ..prompts.plan import Mode
 from . import automatic, references, store, workflow_direct
@@ -215,7 +215,7 @@ class CheckTurn(Turn):
         rendering = self._active = Rendering(found, place)
         self._dispatcher.post(events.TurnPlaced(None, place, is_delegated=True))
         self._dispatcher.effects.await_freed_gpus()
-        revisions = files.read_revisions(prompt)
+        revisions = loaders.read_revisions(prompt)
         files.check_copies(prompt)
         images, times = rendering.complete(
             prompt, self._make_call, functools.partial(self._find_input, own, found.nodes)

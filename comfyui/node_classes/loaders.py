@@ -22,8 +22,10 @@ from ..errors import ClusterError, NeedsLocalModel, shown
 from ..host import conversion
 from ..models import diffusion, mmproj, parts
 from ..models import state as models_state
+from ..prompts import graph, moves, plan
 from ..recording import encoder_dtypes, headers, loading, storage
 from ..recording.deployment import Deployment
+from . import CATEGORY
 
 NO_FILE = "(none)"
 NO_FILES = "(no files)"
@@ -36,7 +38,7 @@ CLIP_NAMES = ("clip_name1", "clip_name2", "clip_name3", "clip_name4")
 class Loader:
     """Runs one of ComfyUI's loader nodes on a file of the cluster, and connects the result to a deployment."""
 
-    CATEGORY, FUNCTION = nodes.CATEGORY, "load"
+    CATEGORY, FUNCTION = CATEGORY, "load"
     STOCK = ""  # ComfyUI's node class
     FOLDER = ""
     INPUT = ""  # names the file, as in ComfyUI's node
@@ -504,3 +506,15 @@ NODES: dict[str, tuple[type[Loader], str]] = {
     "DistorchLoadUpscaleModel": (LoadUpscaleModel, "Load Upscale Model (distorch)"),
     "DistorchLoadVAE": (LoadVAE, "Load VAE (distorch)"),
 }
+
+
+def read_revisions(prompt: graph.Prompt) -> dict[str, str]:
+    """Asks the cluster for the state of the files of each of the pack's loaders. It raises ClusterError."""
+
+    def read(node: graph.Node) -> str:
+        inputs = {name: value for name, value in node["inputs"].items() if not graph.is_link(value)}
+        if node["class_type"] == moves.MODEL_LOADER:
+            return str(nodes.LoadDiffusionModel.read_revision(inputs))
+        return NODES[node["class_type"]][0].read_revision(inputs)
+
+    return {node: read(value) for node, value in plan.find_cluster_loaders(prompt).items()}

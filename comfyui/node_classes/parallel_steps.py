@@ -15,8 +15,8 @@ import torch
 from comfy.patcher_extension import WrappersMP
 
 from ..deferred.steps import KEY, Evaluator
-from ..nodes import CATEGORY
 from ..sampling import known_code, step_pairs
+from . import CATEGORY
 
 # The deterministic single-step samplers that read only the model's result.
 SAMPLERS = ("euler", "ddim", "heun", "heunpp2", "dpm_2", "exp_heun_2_x0")

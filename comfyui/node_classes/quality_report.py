@@ -16,10 +16,11 @@ import folder_paths
 import torch
 from PIL import Image
 
-from .. import nodes, wire
+from .. import wire
 from ..cluster import seconds
 from ..endpoint import state as endpoint_state
 from ..errors import ClusterError, shown
+from . import CATEGORY
 from . import state as node_classes_state
 from .quality_prompt import EXACT, METHOD, timer_key
 
@@ -32,7 +33,7 @@ Frames = list[torch.Tensor]  # each uint8 [height, width, 3]
 
 class CompareRenderings:
     DESCRIPTION = 'Compares two renderings of a prompt. The command "Compare with the exact image" adds it.'
-    CATEGORY, FUNCTION, RETURN_TYPES = nodes.CATEGORY, "compare", ()
+    CATEGORY, FUNCTION, RETURN_TYPES = CATEGORY, "compare", ()
     OUTPUT_NODE = DEV_ONLY = INPUT_IS_LIST = True
 
     @classmethod

@@ -15,10 +15,10 @@ from typing import Any
 import comfy.model_management
 from comfy.patcher_extension import WrappersMP
 
-from .. import nodes
 from ..endpoint import state as endpoint_state
 from ..forwards import replicas
 from ..sampling import hook_conditions
+from . import CATEGORY
 from . import state as node_classes_state
 
 log = logging.getLogger("distorch")
@@ -47,7 +47,7 @@ class SamplingTimes:
 
 class TimeSampling:
     DESCRIPTION = 'Times the samplings of a MODEL. The command "Compare with the exact image" adds it.'
-    CATEGORY, FUNCTION, RETURN_TYPES = nodes.CATEGORY, "attach", ("MODEL",)
+    CATEGORY, FUNCTION, RETURN_TYPES = CATEGORY, "attach", ("MODEL",)
     DEV_ONLY, DISTORCH_LOOKAHEAD = True, False
     INPUT_IS_LIST = True  # otherwise a list of images in `after` would repeat the sampling
 

@@ -31,7 +31,7 @@ from ..recording.calls import CPU
 from ..recording.deployment import Deployment
 from ..weights.module_copies import FP8_DTYPES, ChooseDtype, Copies
 from ..weights.weight_guard import WeightGuard
-from . import loaders
+from . import CATEGORY, loaders
 from . import state as node_classes_state
 
 log = logging.getLogger("distorch")
@@ -54,7 +54,7 @@ class RunOnCluster:
         "Runs a MODEL, CLIP or VAE of any loader on a distorch cluster. Its weights are uploaded once. "
         "The settings apply to the first connected input."
     )
-    CATEGORY, FUNCTION = nodes.CATEGORY, "run"
+    CATEGORY, FUNCTION = CATEGORY, "run"
     RETURN_TYPES = ("MODEL", "CLIP", "VAE")
 
     @classmethod

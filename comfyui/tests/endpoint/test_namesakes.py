@@ -79,7 +79,7 @@ class Namesakes(unittest.TestCase):
             own = self.use(path)
             (file,) = loaders.LoadVAE().find_files(self.inputs)
             self.assertEqual((file.id, str(file)), (own, f"vae/{self.name}"))
-            self.assertIn(own, files.read_revisions(self.prompt)["1"])
+            self.assertIn(own, loaders.read_revisions(self.prompt)["1"])
             files.check_copies(self.prompt)
         self.assertRaisesRegex(ClusterError, "2 different files", loaders.LoadVAE().find_files, {"vae_name": self.name})
 
@@ -101,20 +101,20 @@ class Namesakes(unittest.TestCase):
 
     def test_namesake_that_appears_later(self):
         own = self.use(self.write("a", make_vae(5.0)))
-        files.read_revisions(self.prompt)
+        loaders.read_revisions(self.prompt)
         with mock.patch.object(endpoint_state.cluster, "check", wraps=endpoint_state.cluster.check) as check:
-            files.read_revisions(self.prompt)
+            loaders.read_revisions(self.prompt)
         check.assert_called_once_with(self.name, "vae")
         self.write("b", make_vae(6.0))
-        self.assertRaisesRegex(ClusterError, "2 different files", files.read_revisions, self.prompt)
-        self.assertIn(own, files.read_revisions(self.prompt)["1"])
+        self.assertRaisesRegex(ClusterError, "2 different files", loaders.read_revisions, self.prompt)
+        self.assertIn(own, loaders.read_revisions(self.prompt)["1"])
 
     def test_change_beyond_the_id_is_noticed(self):
         self.write("b", make_vae(7.0))
         self.use(self.write("a", make_vae(8.0)))
-        before = files.read_revisions(self.prompt)
+        before = loaders.read_revisions(self.prompt)
         self.use(self.write("a", make_vae(8.0, last=1.0)))
-        self.assertNotEqual(files.read_revisions(self.prompt), before)
+        self.assertNotEqual(loaders.read_revisions(self.prompt), before)
 
     def test_copies_that_differ_are_not_substituted(self):
         own = self.use(self.write("a", make_vae(10.0)))

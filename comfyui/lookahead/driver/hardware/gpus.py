@@ -9,7 +9,8 @@ import dataclasses
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from .... import boundary, nodes
+from .... import boundary
+from ....cluster import list_named
 from ....endpoint import state as endpoint_state
 from ...core.gpus import GPU, NO_COMFYUI, SWITCHED_OFF, Identity
 from ...protocol.gpu_choice import normalise_uuid
@@ -74,7 +75,7 @@ def read_nodes(previous: Answer) -> Answer:
     """Returns the answer of /v1/nodes, or raises ClusterError. Lost devices are completed from a previous answer."""
     answer = endpoint_state.cluster.client().get("/v1/nodes", TIMEOUT_SECONDS)
     known = {(node["name"], d["name"]): d for node in previous.get("nodes", ()) for d in node.get("devices") or []}
-    listed = nodes.listed(answer, "nodes")
+    listed = list_named(answer, "nodes")
     endpoint_state.machine.note_commit(listed)
     for node in listed:
         for device in node.get("devices") or []:

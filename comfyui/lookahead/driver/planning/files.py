@@ -14,12 +14,10 @@ from typing import Any, NamedTuple
 
 import folder_paths
 
-from .... import nodes
 from ....endpoint import state as endpoint_state
 from ....errors import ClusterError
 from ....host.file_stamps import MODEL_FILE
-from ....node_classes import loaders
-from ....prompts import graph, moves, plan
+from ....prompts import graph, plan
 from ....prompts.moves import LORA_FOLDER
 
 EMBEDDING = re.compile(r"embedding:(\s*)((?:\\[()]|[^\s,:()<\[])+)")
@@ -145,18 +143,6 @@ def identify_reference(reference: Reference) -> str:
 def identify(node: graph.Node) -> list[str]:
     """Identifies a node's files for the key of a call. It has no path, because a guest child on another PC gets it."""
     return sorted(filter(None, map(identify_reference, list_references(node["inputs"].values()))))
-
-
-def read_revisions(prompt: graph.Prompt) -> dict[str, str]:
-    """Asks the cluster for the state of the files of each of the pack's loaders. It raises ClusterError."""
-
-    def read(node: graph.Node) -> str:
-        inputs = {name: value for name, value in node["inputs"].items() if not graph.is_link(value)}
-        if node["class_type"] == moves.MODEL_LOADER:
-            return str(nodes.LoadDiffusionModel.read_revision(inputs))
-        return loaders.NODES[node["class_type"]][0].read_revision(inputs)
-
-    return {node: read(value) for node, value in plan.find_cluster_loaders(prompt).items()}
 
 
 def check_copies(prompt: graph.Prompt) -> None:
