@@ -18,6 +18,7 @@ import torch
 
 from .errors import ClusterError
 from .lru import LRU
+from .host.merge_code import ADAPTER_WEIGHTS
 from .recording import is_remote
 from .endpoint.uploads import WeightFile
 
@@ -26,18 +27,6 @@ SUPPORTED = "without recorded graphs, only LoRA, LoHa, LoKr, DoRA and plain diff
 MAX_LORAS = 16  # of a deployment
 FUNCTIONS = {"swap_scale_shift"}
 KNOWN = {"glora": "GLoRA", "oft": "OFT", "boft": "BOFT"}
-# What ComfyUI's adapters have in their weights, in order; of what begins with ! a cluster knows none.
-WEIGHTS = {
-    "lora": ("up", "down", "alpha", "!a convolution's LoRA (lora_mid)", "dora_scale", "reshape"),
-    "loha": (
-        *("hada_w1_a", "hada_w1_b", "alpha", "hada_w2_a", "hada_w2_b"),
-        *("!a convolution's LoHa (hada_t1)", "!a convolution's LoHa (hada_t2)", "dora_scale"),
-    ),
-    "lokr": (
-        *("lokr_w1", "lokr_w2", "alpha", "lokr_w1_a", "lokr_w1_b", "lokr_w2_a", "lokr_w2_b"),
-        *("!a convolution's LoKr (lokr_t2)", "dora_scale"),
-    ),
-}
 
 
 class Patch:
@@ -135,12 +124,6 @@ def split_key(at) -> tuple:
     return (at, None, None) if isinstance(at, str) else (*at, None)[:3]
 
 
-def has_magnitudes(adapter) -> bool:
-    """Returns whether one of ComfyUI's adapters is a DoRA."""
-    parts = zip(WEIGHTS.get(getattr(adapter, "name", ""), ()), getattr(adapter, "weights", ()))
-    return any(role == "dora_scale" and part is not None for role, part in parts)
-
-
 def find_order_dependence(loras: list[LoRA]) -> list[str]:
     """Names the first patch whose result in ComfyUI depends on an earlier one. A hand-written graph adds them all."""
     changed: dict[str, list[tuple | None]] = {}  # the offsets of earlier patches, by key
@@ -172,9 +155,9 @@ def _patch(key, value, offset, function) -> Patch:
     if isinstance(value, (tuple, list)):
         return _difference(key, value, offset, name)
     kind = getattr(value, "name", type(value).__name__)
-    if kind not in WEIGHTS:
+    if kind not in ADAPTER_WEIGHTS:
         raise Unsupported(key, f"it is a {KNOWN.get(kind, kind)}")
-    found = {n: v for n, v in zip(WEIGHTS[kind], value.weights) if v is not None}
+    found = {n: v for n, v in zip(ADAPTER_WEIGHTS[kind], value.weights) if v is not None}
     for part in found:
         if part.startswith("!"):
             raise Unsupported(key, f"it is {part[1:]}")

@@ -18,7 +18,8 @@ from .recording import state as recording_state
 from .endpoint import precision
 from .handwritten import lora_shapes
 from .sampling import batching, forms
-from .weights import merge_code, merging, weight_patches
+from .host import merge_code
+from .weights import merging, weight_patches
 from .handwritten import causal
 from .host import progress, speed
 from .sampling import hook_conditions, local_layers
@@ -26,7 +27,8 @@ from .models.base_patcher import ClusterPatcher
 from .deferred import windows
 from .errors import ClusterError, shown
 from .handwritten.lora_hooks import HookLoras
-from .remote import RemoteModel, Run, end, tokens
+from .forwards.runs import Run, end
+from .remote import RemoteModel, tokens
 
 log = logging.getLogger("distorch")
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from comfy.patcher_extension import WrappersMP
 
-from ..host import values
+from ..host import provenance, values
 from ..lookahead.core.queued import Inputs, Outputs, Queued
 from ..lookahead.driver.planning import files
 from ..lookahead.executor.running import RunningPrompt
@@ -215,7 +215,7 @@ class _Capture:
         forward = Forward(data, conditions, names, x, sigma, denoised, model_changes.digest_data(patcher, sigma))
         function = getattr(arguments["sampler"], "sampler_function", arguments["sampler"].sample)
         cause = self._reference.other_cause or model_changes.find_patch(patcher, options)
-        cause = cause or ("" if known_code.is_known(function) else known_code.describe(function))
+        cause = cause or ("" if known_code.is_known(function) else provenance.describe_unknown(function))
         encoded, is_rounded = (
             payload.encode([[vars(forward)]], "the first step"),
             model_changes.has_rounded_guidance(model, conds),

@@ -22,11 +22,12 @@ import torch
 from comfy.patcher_extension import CallbacksMP, WrappersMP
 
 from .. import remote
-from ..forwards import model_calls
+from ..forwards import model_calls, runs
 from ..forwards.model_calls import ModelCall
+from ..host.provenance import is_comfyui_code
 from ..recording.deployment import Deployment
 from ..sampling import forms, known_code
-from ..sampling.known_code import OWN_WRAPPER, is_comfyui_code
+from ..sampling.known_code import OWN_WRAPPER
 from . import arguments, pacing
 
 MIN_BATCHES = 2  # in flight if memory allows, however many forwards each has
@@ -48,7 +49,7 @@ class _Batch:
 class Queue:
     """Independent batches, in order. Their model calls may come from batching's threads."""
 
-    def __init__(self, owner: remote.RemoteModel | Deployment, run: remote.Run):
+    def __init__(self, owner: remote.RemoteModel | Deployment, run: runs.Run):
         self._owner, self.run = owner, run
         self._waiting: collections.deque[_Batch] = collections.deque()
         self._started: collections.deque[_Batch] = collections.deque()
@@ -137,7 +138,7 @@ def begin(state: forms.Forms, model: Any, conds: list[Any], options: Options) ->
     return Queue(state.remote, run) if state.remote else None
 
 
-def find_run(state: forms.Forms) -> remote.Run | None:
+def find_run(state: forms.Forms) -> runs.Run | None:
     """Returns the run of a model's sampling, or None outside a sampling."""
     owner = (state.deployment and state.deployment.sampling) if state.is_recording else state.remote
     return owner.run if owner else None

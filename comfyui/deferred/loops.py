@@ -17,10 +17,10 @@ from typing import Any
 import torch
 
 from .. import boundary
+from ..host.provenance import is_comfyui_code
 from ..recording.deployment import Deployment
 from ..recording.overrides import override
 from ..sampling import known_code
-from ..sampling.known_code import is_comfyui_code
 from . import prefetch
 from . import state as deferred_state
 from .prefetch import Probe

@@ -20,9 +20,9 @@ from comfy.patcher_extension import WrappersMP
 
 from .. import boundary, refuse
 from ..errors import shown
-from ..host import easycache
+from ..host import easycache, provenance
+from ..host.provenance import is_comfyui_code
 from ..sampling import batching, forms, known_code
-from ..sampling.known_code import is_comfyui_code
 from ..sampling.step_pairs import PAIR, Point
 from . import batches
 from .batches import Options
@@ -122,7 +122,7 @@ def _find_obstacle(state: forms.Forms, denoiser: Any, options: Options) -> str:
         return "hook keyframes"  # they count the changes of the noise level
     for function in _list_rehearsed_code(denoiser, options):
         if not is_comfyui_code(function):
-            return known_code.describe(function)
+            return provenance.describe_unknown(function)
     model = guider.inner_model
     if found := known_code.find_in_calls([getattr(model, "scale_latent_inpaint", None)], [model, model.model_sampling]):
         return found

@@ -18,9 +18,9 @@ from typing import Any
 
 from .. import boundary, recording
 from ..errors import shown
+from ..host.provenance import is_comfyui_code
 from ..recording.overrides import override_method
 from ..sampling import forms, known_code
-from ..sampling.known_code import is_comfyui_code
 from . import batches
 
 ARGUMENTS = 6  # of the handler's execute: calc_cond_batch, model, conditions, latent, timestep and options

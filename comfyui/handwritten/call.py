@@ -15,7 +15,8 @@ from .. import cluster
 from ..forwards.model_calls import ModelCall
 
 if TYPE_CHECKING:
-    from ..remote import Forward, RemoteModel, Row, Run
+    from ..forwards.runs import Run
+    from ..remote import Forward, RemoteModel, Row
 
 
 class HandWrittenCall(ModelCall):

@@ -19,8 +19,9 @@ import torch
 from .. import refuse
 from ..endpoint.causal_loading import STATE
 from ..errors import ClusterError
+from ..forwards.runs import Run, gather
 from ..host import conversion
-from ..remote import Forward, RemoteModel, Row, Run, gather
+from ..remote import Forward, RemoteModel, Row
 
 SAMPLER = "sample_ar_video"
 OTHER_SAMPLER = "a causal model without Sampler AR Video"

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from .. import inside, lora
+from ..host.merge_code import ADAPTER_WEIGHTS
 
 if TYPE_CHECKING:
     from ..remote import RemoteModel
@@ -84,7 +85,7 @@ def _mismatch(value: Any, shape: Shape) -> str | None:
         if kind == "diff" and len(data) == 1 and torch.is_tensor(data[0]) and tuple(data[0].shape) != shape:
             return f"its difference is {list(data[0].shape)}, the weight {list(shape)}"
         return None
-    roles = lora.WEIGHTS.get(getattr(value, "name", ""), ())
+    roles = ADAPTER_WEIGHTS.get(getattr(value, "name", ""), ())
     parts = {role: part for role, part in zip(roles, getattr(value, "weights", ())) if part is not None}
     if not parts or "reshape" in parts or any(role.startswith("!") for role in parts):
         return None

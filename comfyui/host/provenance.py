@@ -36,6 +36,7 @@ LAYER_LIBRARIES = frozenset(("einops", "spandrel", "spandrel_extra_arches", "tor
 ATTENTION = "comfy.ldm.modules.attention"
 OPERATION_MODULES = ("torch", "torch.fft", "torch.linalg", "torch.special")
 MEMORY_OPERATIONS = frozenset(("to", "cpu", "cuda", "empty", "empty_like", "pin_memory", "record_stream"))
+AUXILIARY_METHODS = frozenset(("__init__", "memory_required"))  # they compute no part of a result
 MAX_WRAPPERS = 16  # around one function
 
 _CONSTANT_TYPES = (bool, int, float, str, tuple, list, dict, set, type(None))
@@ -72,6 +73,17 @@ def is_foreign(value: Any, is_method: bool = False) -> bool:
     """
     origins = {find_origin(layer) for layer in unwrap(value)} if callable(value) else set()
     return PACK in origins or COMFYUI_NODES in origins or is_method and LIBRARY in origins
+
+
+def is_comfyui_code(function: Any) -> bool:
+    """Returns whether a function or method is ComfyUI's own, for a shortcut that relies on the shape of its loop."""
+    function = remove_overrides(getattr(function, "__func__", function))
+    return isinstance(function, types.FunctionType) and find_origin(function) in (COMFYUI, COMFYUI_NODES)
+
+
+def describe_unknown(code: Any) -> str:
+    """Names an unknown callable for a notice."""
+    return f"another pack's {getattr(code, '__qualname__', type(code).__name__)}"
 
 
 def changes_formula(function: Any) -> bool:

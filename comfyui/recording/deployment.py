@@ -16,12 +16,13 @@ from typing import Any
 import comfy.model_management
 import torch
 
-from .. import remote, sharing
+from .. import sharing
 from ..client import Call
 from ..cluster import Target
 from ..endpoint import state as endpoint_state
 from ..endpoint import uploads
 from ..errors import Cancelled, ClusterError
+from ..forwards import runs
 from ..host import interrupt
 from ..lru import LRU
 from . import blobs, pack_weights
@@ -72,7 +73,7 @@ class RecordedTarget(Target):
         """Forgets graphs of earlier runs. Returns whether there were any."""
         return self.drop_graphs(lambda blob: blob.key not in self._in_use and is_dropped(blob))
 
-    def end_run(self, run: remote.Run) -> None:
+    def end_run(self, run: runs.Run) -> None:
         with self._graphs_lock:
             self._in_use = set()
         if run.forwards:
@@ -101,13 +102,15 @@ class RecordedTarget(Target):
         raise AssertionError("the last attempt returns or raises")
 
 
-class RecordedForward(remote.Request):
+class RecordedForward(runs.Request):
     """One forward of a recorded graph on its way."""
+
+    target: RecordedTarget
 
     def __init__(
         self,
         target: RecordedTarget,
-        run: remote.Run,
+        run: runs.Run,
         branch: Hashable,
         graph: Graph,
         kept: dict[int, Blob],
@@ -182,7 +185,7 @@ class _History:
 class _Sampling:
     """A run with several forwards."""
 
-    def __init__(self, run: remote.Run, weights: pack_weights.History):
+    def __init__(self, run: runs.Run, weights: pack_weights.History):
         self.run, self.weights = run, weights
         self.histories: dict[Hashable, _History] = collections.defaultdict(_History)
         self.first_steps: dict[Hashable, FirstStepPredictor] | None = None  # by branch; set by Deployment.begin_steps
@@ -302,7 +305,7 @@ class Branch:
     def wait(self, forward: RecordedForward, stop: threading.Event | None) -> list[torch.Tensor]:
         """Returns the bytes of a forward's outputs. It raises NoRoom if the graph fits nowhere."""
         try:
-            return remote.gather([forward], [forward.future], stop)[0]
+            return runs.gather([forward], [forward.future], stop)[0]
         except ClusterError as e:
             is_too_large = e.details.get("feasible") is False or e.code in ("too_large", "out_of_memory")
             if is_too_large or e.code == "bad_request":  # it would spoil the next request for a deployment
@@ -317,7 +320,7 @@ class Branch:
 class Session(Branch):
     """The backend for one run outside a sampling, such as the call of a text encoder or all tiles of an image."""
 
-    def __init__(self, parent: Deployment, run: remote.Run):
+    def __init__(self, parent: Deployment, run: runs.Run):
         super().__init__(parent, 0, None)
         self.run = run
         self._digests: set[str] = set()  # of the run's graphs
@@ -376,7 +379,7 @@ class Deployment(Branch):
         return Branch(self, key, stop)
 
     @contextlib.contextmanager
-    def running(self, run: remote.Run, wanted: dict[str, Any] | None = None) -> Iterator[None]:
+    def running(self, run: runs.Run, wanted: dict[str, Any] | None = None) -> Iterator[None]:
         """Makes the forwards inside it part of a run, which the caller ends. wanted replaces the loader's settings."""
         run.wanted = wanted or run.wanted
         history, self.next_history = self.next_history or pack_weights.History(moves_layers=True), None
@@ -391,7 +394,7 @@ class Deployment(Branch):
     @contextlib.contextmanager
     def session(self) -> Iterator[Session]:
         """Yields the backend of a new run, and ends that run."""
-        target, run = self.target, remote.Run()
+        target, run = self.target, runs.Run()
         with sharing.yielding_gpu(target):
             try:
                 yield Session(self, run)
@@ -399,7 +402,7 @@ class Deployment(Branch):
                 target.end_run(run)
                 summary = "; ".join(filter(None, (run.summary(), run.outcome.describe())))
                 log.info("distorch: %s: %s", target.part, summary)
-                remote.end(target.cluster, run)
+                runs.end(target.cluster, run)
 
     def begin_steps(self, setup: object) -> None:
         """Marks the start of the running sampling's first step. setup describes its patches and shapes.

@@ -21,9 +21,10 @@ from comfy.patcher_extension import WrappersMP
 from .. import recording, refuse
 from ..errors import shown
 from ..forwards import model_calls, replicas
+from ..forwards.runs import Run
 from ..host import easycache, interrupt
 from ..recording.deployment import Deployment
-from ..remote import RemoteModel, Run
+from ..remote import RemoteModel
 from . import forms, hook_conditions, known_code, rows
 
 log = logging.getLogger("distorch")

@@ -21,11 +21,12 @@ import torch
 from .. import inside, recording, refuse
 from ..endpoint import outage
 from ..errors import ClusterError, NeedsLocalModel, shown
+from ..forwards.runs import Run
 from ..handwritten import inputs
 from ..host import entries, provenance, speed
 from ..recording.deployment import Deployment, NoRoom
 from ..recording.tensors import map_tensors
-from ..remote import RemoteModel, Run, find_patcher, is_patched, not_compiled
+from ..remote import RemoteModel, find_patcher, is_patched, not_compiled
 from ..weights.merging import Merger
 
 HAND_WRITTEN, RECORDED = "hand-written", "recorded"

@@ -30,7 +30,6 @@ SHARING_WRAPPER = "distorch_shared_steps"  # the key of lookahead's SharedSampli
 UNKNOWN_SAMPLING = "the changed sampling code of this ComfyUI"
 STEP_CALLBACKS = ("on_prepare_state", "on_apply_hooks")  # a patcher runs them in every call of calc_cond_batch
 STEP_METHODS = ("prepare_state", "apply_hooks", "prepare_hook_patches_current_keyframe")  # likewise
-IGNORED_METHODS = frozenset(("__init__", "memory_required"))  # they compute no part of a result
 
 _COMFYUI_ORIGINS = (provenance.COMFYUI, provenance.COMFYUI_NODES)
 _KNOWN_ORIGINS = (*_COMFYUI_ORIGINS, provenance.TORCH, provenance.DISTORCH)
@@ -43,17 +42,6 @@ def is_known(value: Any) -> bool:
     return all(provenance.find_origin(layer) in _KNOWN_ORIGINS for layer in layers)
 
 
-def is_comfyui_code(function: Any) -> bool:
-    """Returns whether a function or method is ComfyUI's own, for a shortcut that relies on the shape of its loop."""
-    function = provenance.remove_overrides(getattr(function, "__func__", function))
-    return isinstance(function, types.FunctionType) and provenance.find_origin(function) in _COMFYUI_ORIGINS
-
-
-def describe(code: Any) -> str:
-    """Names an unknown callable for a notice."""
-    return f"another pack's {getattr(code, '__qualname__', type(code).__name__)}"
-
-
 def find_in_step(model: Any, conds: list[Any], options: dict[str, Any]) -> str:
     """Searches the code that calc_cond_batch runs around a BaseModel's diffusion model.
 
@@ -63,7 +51,7 @@ def find_in_step(model: Any, conds: list[Any], options: dict[str, Any]) -> str:
         return UNKNOWN_SAMPLING
     for function in _list_step_functions(model.current_patcher, options):
         if not is_known(function):
-            return describe(function)
+            return provenance.describe_unknown(function)
     if found := find_in_calls([comfy.samplers._calc_cond_batch], list_step_objects(model, conds)):
         return found
     run = getattr(forms.of(model), "recorded_run", None)
@@ -88,7 +76,7 @@ def find_in_calls(functions: Iterable[Any], objects: Iterable[Any]) -> str:
     """
     owners = {id(owner): owner for value in objects for owner in (value, *type(value).__mro__)}
     scopes = [getattr(owner, "__dict__", {}) for owner in owners.values() if owner is not torch.nn.Module]
-    pending, followed, reached = list(functions), set(), set(IGNORED_METHODS)
+    pending, followed, reached = list(functions), set(), set(provenance.AUXILIARY_METHODS)
     while pending:
         layers = [layer for value in pending for layer in provenance.unwrap(value)]
         names: set[str] = set()
@@ -96,7 +84,7 @@ def find_in_calls(functions: Iterable[Any], objects: Iterable[Any]) -> str:
         for layer in layers:
             origin = provenance.find_origin(layer)
             if origin not in _KNOWN_ORIGINS:
-                return describe(layer)
+                return provenance.describe_unknown(layer)
             if origin in _COMFYUI_ORIGINS and isinstance(layer, types.FunctionType) and layer not in followed:
                 followed.add(layer)
                 names.update(used := _list_names(layer.__code__))

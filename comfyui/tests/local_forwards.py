@@ -9,11 +9,10 @@ from unittest import mock
 
 from local_backend import LocalBackend
 
-from comfyui import remote
 from comfyui.client import Call
 from comfyui.cluster import Target
 from comfyui.errors import ClusterError
-from comfyui.forwards import replicas
+from comfyui.forwards import replicas, runs
 from comfyui.recording import deployment
 
 
@@ -29,7 +28,7 @@ class LocalForwards:
         self.replicas = 2
         self.is_answered = lambda forward: True
         self.fits = lambda graphs: True  # receives the graphs that a request for a deployment would name
-        self._graphs, self._collected, gather = {}, 0, remote.gather
+        self._graphs, self._collected, gather = {}, 0, runs.gather
 
         def count_and_gather(forwards, *args):
             self._collected += len(forwards)
@@ -38,8 +37,8 @@ class LocalForwards:
 
         for patch in (
             mock.patch.object(deployment, "RecordedForward", self._send),
-            mock.patch.object(remote, "gather", count_and_gather),
-            mock.patch.object(remote, "end", lambda cluster, run: self.ended.append(run)),
+            mock.patch.object(runs, "gather", count_and_gather),
+            mock.patch.object(runs, "end", lambda cluster, run: self.ended.append(run)),
             mock.patch.object(replicas, "count_ready", lambda target: self.replicas),
             mock.patch("comfyui.late.Lookout"),
         ):

@@ -568,7 +568,7 @@ class Picture(unittest.TestCase):
                 lose(list(cluster.agents), i)(i, x0)
                 deadline.start()
 
-        deadline = unittest.mock.patch("comfyui.remote.DEADLINE_SECONDS", 4.0)
+        deadline = unittest.mock.patch("comfyui.forwards.runs.DEADLINE_SECONDS", 4.0)
         self.addCleanup(deadline.stop)
         with self.assertRaisesRegex(RuntimeError, "deployment tests-demo, step 3: .*queue the prompt again"):
             sample(patcher, self.noise, steps=6, callback=lose_all)

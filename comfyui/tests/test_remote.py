@@ -372,7 +372,7 @@ class Faults(case.Connected):
             h.reply(200, b"\x10\0\0", "application/octet-stream", length=5000)
             h.close_connection = True
 
-        with unittest.mock.patch("comfyui.remote.PATIENCE_SECONDS", 0.2):
+        with unittest.mock.patch("comfyui.forwards.runs.PATIENCE_SECONDS", 0.2):
             self.fails(cut, "was cut off", "queue the prompt again")
 
     def test_no_safetensors(self):
@@ -423,7 +423,7 @@ class Faults(case.Connected):
     def test_lost_in_the_middle(self):
         patcher = self.load()
         with (
-            unittest.mock.patch("comfyui.remote.PATIENCE_SECONDS", 0.3),
+            unittest.mock.patch("comfyui.forwards.runs.PATIENCE_SECONDS", 0.3),
             self.refused("deployment there, step 3", "does not answer", "queue the prompt again"),
         ):
             self.sample(patcher, callback=lambda i, x: self.server.close() if i == 1 else None)
@@ -441,9 +441,9 @@ class Faults(case.Connected):
         patcher = self.load()
         self.server.fault = stall
         with (
-            unittest.mock.patch("comfyui.remote.SILENCE_SECONDS", 0.0),
-            unittest.mock.patch("comfyui.remote.DEADLINE_SECONDS", 0.5),
-            unittest.mock.patch("comfyui.remote.PATIENCE_SECONDS", 0.0),
+            unittest.mock.patch("comfyui.forwards.runs.SILENCE_SECONDS", 0.0),
+            unittest.mock.patch("comfyui.forwards.runs.DEADLINE_SECONDS", 0.5),
+            unittest.mock.patch("comfyui.forwards.runs.PATIENCE_SECONDS", 0.0),
         ):
             with self.refused("deployment there, step 1", "(timed out|deadline)"):
                 self.sample(patcher)

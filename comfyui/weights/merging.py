@@ -16,9 +16,10 @@ import torch
 
 from .. import bypass, recording
 from ..errors import NeedsLocalModel
+from ..host import merge_code
 from ..recording.deployment import Deployment
 from ..recording.recorder import building_weights
-from . import exporting, merge_code, weight_patches
+from . import exporting, weight_patches
 from .recorded_hooks import HookedWeights
 
 _MISSING = object()

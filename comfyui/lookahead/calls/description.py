@@ -20,9 +20,7 @@ import numpy as np
 import torch
 from comfy.patcher_extension import WrappersMP
 
-from ...host import provenance, speed
-from ...sampling import known_code
-from ...weights import merge_code
+from ...host import merge_code, provenance, speed
 from . import model_state, pack_code
 from .digests import RecentDigests, digest_tensor
 from .tracking import History
@@ -126,7 +124,7 @@ class Describer:
                 raise NoKey(f"the function {code.co_name}")
             return [function.__module__, code.co_name, self.describe(vars(function).get("__wrapped__"))]
         if not pack_code.is_known_code(function):
-            raise NoKey(known_code.describe(function))
+            raise NoKey(provenance.describe_unknown(function))
         self.functions[function] = None
         cells = [cell.cell_contents for cell in function.__closure__ or ()]
         values = [function.__defaults__, function.__kwdefaults__, vars(function), cells]
@@ -143,7 +141,7 @@ class Describer:
         for base in cls.__mro__:
             is_known = pack_code.is_known_code(base)
             if not is_known and (pack_code.is_of_pack(base) or provenance.find_origin(base) == provenance.LIBRARY):
-                raise NoKey(known_code.describe(base))
+                raise NoKey(provenance.describe_unknown(base))
             members = vars(base).values() if is_known and "<locals>" in base.__qualname__ else ()
             methods = [member for member in members if isinstance(member, types.FunctionType)]
             described.append([base.__qualname__, self.describe(methods)])
@@ -155,7 +153,11 @@ class Describer:
         cls = type(value)
         is_known = cls is types.SimpleNamespace or pack_code.is_known_code(cls)
         if not is_known or not hasattr(value, "__dict__"):
-            name = known_code.describe(cls) if pack_code.is_of_pack(cls) else f"an object of the class {cls.__name__}"
+            name = (
+                provenance.describe_unknown(cls)
+                if pack_code.is_of_pack(cls)
+                else f"an object of the class {cls.__name__}"
+            )
             raise NoKey(name)
         members = {name: item for name, item in vars(value).items() if name != "loaded_keys"}  # Of a LoRA's file.
         return [self.describe(cls), self.describe(members)]

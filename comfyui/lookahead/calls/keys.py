@@ -15,7 +15,6 @@ import torch
 from ...forwards.call_cache import Call
 from ...host import provenance, speed
 from ...lru import LRU
-from ...sampling import known_code
 from . import model_state, pack_code
 from .description import Describer, NoKey, digest_description
 from .digests import RecentDigests
@@ -124,8 +123,8 @@ def _list_sampling_arguments(call: Call) -> list[Any]:
     arguments = dict(bind(call).arguments)
     guider = arguments.pop("self")
     callback = arguments.pop("callback")
-    if callback is not None and not known_code.is_comfyui_code(callback):  # It may need every step, or change one.
-        raise NoKey(known_code.describe(callback))
+    if callback is not None and not provenance.is_comfyui_code(callback):  # It may need every step, or change one.
+        raise NoKey(provenance.describe_unknown(callback))
     del arguments["disable_pbar"]
     for name in ROUNDED_ARGUMENTS:
         arguments[name] = _outline(arguments[name])
@@ -150,7 +149,7 @@ def _check_modules(root: torch.nn.Module, history: History) -> None:
         raise NoKey(name)
     for code in model_state.list_added_code(root):
         if id(code) not in history.loaded_code and provenance.is_foreign(code):
-            raise NoKey(known_code.describe(code))
+            raise NoKey(provenance.describe_unknown(code))
 
 
 def _list_own_classes(cls: type) -> list[type]:

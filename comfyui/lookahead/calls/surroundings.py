@@ -19,7 +19,6 @@ from typing import Any, NamedTuple
 import torch
 
 from ...host import provenance
-from ...sampling import known_code
 from . import pack_code
 from .model_state import SCALARS
 
@@ -33,7 +32,7 @@ IGNORED_NAMES = frozenset(
     "CoreModelPatcher ProgressBar PROGRESS_BAR_ENABLED PROGRESS_BAR_HOOK detail model_trange tqdm trange "
     "optimized_attention optimized_attention_for_device optimized_attention_masked _load_list clone detach load "
     "partially_load partially_unload patch_model unpatch_model __del__".split()
-) | (known_code.IGNORED_METHODS - {"__init__"})
+) | (provenance.AUXILIARY_METHODS - {"__init__"})
 # These run before a sampling's call. A search by name would take them for the sampler's method of the same name.
 CALLERS = ("comfy.sample.sample", "comfy.samplers.sample")
 MAX_CONSTANT_DEPTH = 4
@@ -121,7 +120,7 @@ class _Search:
 
     def run(self, functions: Iterable[Any]) -> None:
         self._pending += functions
-        self.foreign = [known_code.describe(code) for code in self._pending if _has_foreign_layer(code)]
+        self.foreign = [provenance.describe_unknown(code) for code in self._pending if _has_foreign_layer(code)]
         while self._visit_classes() or self._pending:
             while self._pending:
                 self._follow(self._pending.pop())

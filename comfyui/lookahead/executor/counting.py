@@ -21,7 +21,7 @@ from comfy.patcher_extension import WrappersMP
 from ...deferred import batches
 from ...host import provenance
 from ...recording.overrides import override
-from ...sampling import batching, known_code, rows
+from ...sampling import batching, rows
 
 log = logging.getLogger("distorch")
 
@@ -87,7 +87,7 @@ def _count_forwards(model: Any, conds: list[Any], x_in: Any, timestep: Any, mode
 def _may_overlap_windows(options: batching.Options) -> bool:
     """Follows deferred/windows.py, which rehearses only ComfyUI's own handler, and only without other wrappers."""
     handler: Any = options.get("context_handler")
-    if handler is None or not known_code.is_comfyui_code(handler.execute) or batches.has_entries(handler.callbacks):
+    if handler is None or not provenance.is_comfyui_code(handler.execute) or batches.has_entries(handler.callbacks):
         return False
     wrappers = options["transformer_options"].get("wrappers") or {}
     functions = (function for listed in wrappers.get(WrappersMP.CALC_COND_BATCH, {}).values() for function in listed)

@@ -16,9 +16,10 @@ import server
 import torch
 from real.processes import wait_for
 
-from comfyui import client, connection, nodes, remote
+from comfyui import client, connection, nodes
 from comfyui.endpoint import outage
 from comfyui.endpoint import state as endpoint_state
+from comfyui.forwards import runs
 from comfyui.models import diffusion
 from endpoint.test_causes import CAUSES
 
@@ -57,7 +58,7 @@ class Waiting(case.Connected):
             mock.patch.object(endpoint_state, "waiter", outage.Waiter(lambda: self.now)),
             mock.patch.object(outage, "_pause", pause),
             mock.patch.object(outage, "log"),
-            mock.patch("comfyui.remote.PATIENCE_SECONDS", 0),
+            mock.patch("comfyui.forwards.runs.PATIENCE_SECONDS", 0),
         ):
             self.enterContext(patch)
 
@@ -271,7 +272,7 @@ class Waiting(case.Connected):
 
     def test_sleep_is_no_missed_deadline(self):
         model, clock = self.load(), [0.0]
-        look = self.enterContext(mock.patch.object(remote.late.Lookout, "look"))
+        look = self.enterContext(mock.patch.object(runs.late.Lookout, "look"))
 
         def sleep(handler, _):
             wait_for("the sampler to watch the clock", case.HANG_SECONDS, lambda: look.called)
@@ -284,7 +285,7 @@ class Waiting(case.Connected):
             return True
 
         self.server.fault = sleep
-        with mock.patch.object(remote, "time", mock.Mock(wraps=remote.time, monotonic=lambda: clock[0])):
+        with mock.patch.object(runs, "time", mock.Mock(wraps=runs.time, monotonic=lambda: clock[0])):
             self.assert_right(self.sample(model))
 
     def test_awaited_pcs(self):

@@ -16,11 +16,12 @@ import test_cluster
 import torch
 from case import HANG_SECONDS
 
-from comfyui import nodes, remote, same
+from comfyui import nodes, same
 from comfyui.cluster import DEMO, Cluster
 from comfyui.endpoint import agent_errors, faults
 from comfyui.endpoint import state as endpoint_state
 from comfyui.errors import ORIGINAL, ClusterError
+from comfyui.forwards import runs
 from comfyui.lookahead.driver.job_data import copies
 from endpoint.test_namesakes import TwoPCs, make_model, make_vae
 
@@ -109,7 +110,7 @@ class SecondPC(unittest.TestCase):
         )
 
     def test_out_of_memory(self):
-        with mock.patch.object(remote, "PATIENCE_SECONDS", 0):
+        with mock.patch.object(runs, "PATIENCE_SECONDS", 0):
             fault = self.find_fault("if cmd['op'] == 'run': raise torch.cuda.OutOfMemoryError('CUDA out of memory')")
         self.assertEqual(fault.summary, "b ran out of memory while computing")
 
@@ -121,7 +122,7 @@ class SecondPC(unittest.TestCase):
         self.assertNotIn("Does not fit", str(self.list_models()))
 
     def test_worker_that_crashes(self):
-        with mock.patch.object(remote, "PATIENCE_SECONDS", 0):
+        with mock.patch.object(runs, "PATIENCE_SECONDS", 0):
             fault = self.find_fault("if cmd['op'] == 'run': print('Segmentation fault', flush=True); os._exit(139)")
         self.assertEqual(fault.summary, "b cannot use its GPU")
         self.assertIn("Segmentation fault", fault.detail)

@@ -19,8 +19,9 @@ import torch
 from models.test_recorder import Model, noise, remote_twin
 
 from comfyui import cluster as clusters
-from comfyui import recording, remote, wire
+from comfyui import recording, wire
 from comfyui.endpoint import state as endpoint_state
+from comfyui.forwards import runs
 from comfyui.recording import deployment
 
 DEMO = os.path.join(test_cluster.ROOT, "demo", "demo.safetensors")
@@ -94,8 +95,8 @@ class EqualCharges(unittest.TestCase):
         context = noise(1, 40, WIDTH)
 
         def run_on_agent(seed):
-            run = remote.Run()
-            self.addCleanup(remote.end, cluster, run)
+            run = runs.Run()
+            self.addCleanup(runs.end, cluster, run)
             with backend.running(run):
                 recording.call(backend, model, noise(1, 4, 32, 32, seed=seed), context)
 

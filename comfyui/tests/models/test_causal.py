@@ -20,10 +20,11 @@ from comfy.patcher_extension import WrappersMP
 from comfy.samplers import Guider
 from test_lora import LoRAAdapter
 
-from comfyui import nodes, remote, wire
+from comfyui import nodes, wire
 from comfyui.cluster import DEMO, Cluster, Listing
 from comfyui.endpoint import outage
 from comfyui.endpoint import state as endpoint_state
+from comfyui.forwards import runs
 from comfyui.handwritten import causal
 from comfyui.host import easycache
 from comfyui.models import diffusion
@@ -140,7 +141,7 @@ class FakeCluster(case.Connected):
             sample(model, noise(3))
 
     def test_an_outage_during_a_replay_repeats_the_right_forward(self):
-        want, post = sample(self.causal, noise(3)), remote.Request._post
+        want, post = sample(self.causal, noise(3)), runs.Request._post
         last = self.requests - 1
         self.requests, self.losses = 0, (last,)
 
@@ -151,7 +152,7 @@ class FakeCluster(case.Connected):
 
         with (
             mock.patch.object(endpoint_state.waiter, "_wait", return_value=True) as wait,
-            mock.patch.object(remote.Request, "_post", fail_first_replay),
+            mock.patch.object(runs.Request, "_post", fail_first_replay),
         ):
             self.assertTrue(torch.equal(sample(self.causal, noise(3)), want))
         wait.assert_called_once()

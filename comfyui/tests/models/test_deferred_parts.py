@@ -152,7 +152,7 @@ class Parts(unittest.TestCase):
         self.assertNotEqual(widest.graph.digest, self.cluster.sent[0].graph.digest)
 
     def test_replicas_are_requested_for_the_tiles_that_are_left(self):
-        with mock.patch("comfyui.remote.Run.expect") as expect:
+        with mock.patch("comfyui.forwards.runs.Run.expect") as expect:
             self.load().decode_tiled_(noise(1, 3, 22))
         self.assertEqual(expect.call_args_list[0], mock.call(12, 12, any_class=False))
 

@@ -17,7 +17,7 @@ from local_forwards import LocalForwards
 
 from comfyui import remote
 from comfyui.deferred import batches
-from comfyui.forwards import model_calls, replicas
+from comfyui.forwards import model_calls, replicas, runs
 from comfyui.models import diffusion
 from comfyui.recording import headers
 from comfyui.sampling import batching
@@ -46,7 +46,7 @@ class HandWrittenCase(case.Connected):
     def setUp(self):
         super().setUp()
         self.model, self.in_flight, self.forwards = self.load(), [], []
-        start, gather, lock, uncollected = remote.RemoteModel.start, remote.gather, threading.Lock(), set()
+        start, gather, lock, uncollected = remote.RemoteModel.start, runs.gather, threading.Lock(), set()
 
         def log_start(*args):
             forwards, futures = start(*args)
@@ -62,7 +62,7 @@ class HandWrittenCase(case.Connected):
             return gather(forwards, *args)
 
         self.enterContext(mock.patch.object(remote.RemoteModel, "start", log_start))
-        self.enterContext(mock.patch.object(remote, "gather", log_gather))
+        self.enterContext(mock.patch.object(runs, "gather", log_gather))
         self.enterContext(mock.patch.object(replicas, "count_ready", return_value=2))
 
 

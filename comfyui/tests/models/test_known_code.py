@@ -58,7 +58,7 @@ class RowsAndConditions(test_recorded.WithBothForms):
     def test_a_controlnet_with_a_strength_for_each_row(self):
         control, strengths = Control(), torch.tensor([0.0, 1.0]).view(-1, 1, 1)
         replace_class(control, "get_control", lambda get: foreign(lambda c, x, t: get(c, x, t) * strengths[: len(x)]))
-        with mock.patch("comfyui.remote.Run.notify") as notify:
+        with mock.patch("comfyui.forwards.runs.Run.notify") as notify:
             got = self.sample(self.model, positive=server.condition(control=control), batch=2)
         self.assertIn("stay together because of another pack's", notify.call_args.args[0][0])
         want = self.sample(self.model, positive=server.condition(control=Control()), batch=2)
@@ -152,7 +152,10 @@ class HandWritten(windows.HandWrittenCase):
 
 class Recorded(windows.RecordedCase):
     def test_guidance_may_read_the_state_of_unknown_code(self):
-        with watching(model_base.ModelSamplingFlux, "timestep"), mock.patch("comfyui.remote.Run.notify") as notify:
+        with (
+            watching(model_base.ModelSamplingFlux, "timestep"),
+            mock.patch("comfyui.forwards.runs.Run.notify") as notify,
+        ):
             steps.sample(steps.with_momentum(self.model))
         self.assertIn("together with a guidance function", str(notify.call_args_list))
 

@@ -234,7 +234,10 @@ class Nodes(unittest.TestCase):
     def setUp(self):
         self.file = {"weight": torch.randn(WIDTH, WIDTH), "bias": torch.randn(WIDTH)}
         self.cluster = FakeCluster(self.file)
-        for patch in (mock.patch.object(endpoint_state, "cluster", self.cluster), mock.patch("comfyui.remote.end")):
+        for patch in (
+            mock.patch.object(endpoint_state, "cluster", self.cluster),
+            mock.patch("comfyui.forwards.runs.end"),
+        ):
             patch.start()
             self.addCleanup(patch.stop)
 

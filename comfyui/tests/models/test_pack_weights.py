@@ -17,9 +17,10 @@ import torch
 import torch.nn.functional as F
 from local_backend import LocalBackend
 
-from comfyui import recording, remote
+from comfyui import recording
 from comfyui.cluster import Target
 from comfyui.errors import NeedsLocalModel
+from comfyui.forwards import runs
 from comfyui.node_classes import run_on_cluster
 from comfyui.node_classes import state as node_classes_state
 from comfyui.recording import blobs, checksums, deployment, pack_weights
@@ -60,7 +61,7 @@ class Case(unittest.TestCase):
 
     def sample(self, patch, between=lambda step: None, steps=3):
         """Checks each step of a patch against the local result. patch takes the model's output and its real input."""
-        with self.deployment.running(remote.Run()):
+        with self.deployment.running(runs.Run()):
             self.deployment.begin_steps(None)
             for step in range(steps):
                 between(step)

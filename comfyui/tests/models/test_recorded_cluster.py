@@ -13,10 +13,10 @@ import test_cluster
 import torch
 
 from comfyui import cluster as clusters
-from comfyui import recording, remote, wire
+from comfyui import recording, wire
 from comfyui.client import Call
 from comfyui.errors import ClusterError
-from comfyui.forwards import replicas
+from comfyui.forwards import replicas, runs
 from comfyui.recording import blobs, deployment
 from models.test_recorder import Model, noise, remote_twin
 
@@ -81,8 +81,8 @@ class RecordedOnCluster(unittest.TestCase):
     def test_a_run_over_three_agents_is_bit_identical(self):
         self.context = noise(1, 40, WIDTH, seed=7)  # no other test has uploaded it
         backend = self.deployment(reserve=self.find_reserve_for_three_stages())
-        run, client = remote.Run(), self.cluster.client()
-        self.addCleanup(remote.end, self.cluster, run)
+        run, client = runs.Run(), self.cluster.client()
+        self.addCleanup(runs.end, self.cluster, run)
         with backend.running(run), unittest.mock.patch.object(client, "call", wraps=client.call) as call:
             for step in range(3):
                 self.assert_step(backend, step)
@@ -99,8 +99,8 @@ class RecordedOnCluster(unittest.TestCase):
         self.assertEqual(sum(method == "PUT" and "/blobs/" in path for method, path, _ in sent), 1)  # the context
 
     def test_bundled_inputs_are_bit_identical(self):
-        backend, run, gates = self.deployment(), remote.Run(), [noise(1, 16, 16, seed=100 + i) for i in range(40)]
-        self.addCleanup(remote.end, self.cluster, run)
+        backend, run, gates = self.deployment(), runs.Run(), [noise(1, 16, 16, seed=100 + i) for i in range(40)]
+        self.addCleanup(runs.end, self.cluster, run)
 
         def step(model, x):
             return sum(gates, model(x, self.context))
@@ -120,8 +120,8 @@ class RecordedOnCluster(unittest.TestCase):
         self.assertEqual(len({c.args[3].get("bundle") for c in post.call_args_list} - {None}), 2)
 
     def test_a_run_requests_its_deployment_with_its_demand(self):
-        backend, run, client = self.deployment(), remote.Run(), self.cluster.client()
-        self.addCleanup(remote.end, self.cluster, run)
+        backend, run, client = self.deployment(), runs.Run(), self.cluster.client()
+        self.addCleanup(runs.end, self.cluster, run)
         run.routing.expect(replicas.Demand(1, 4, False))
         with backend.running(run), unittest.mock.patch.object(client, "call", wraps=client.call) as call:
             self.assert_step(backend, 0)
@@ -133,7 +133,7 @@ class RecordedOnCluster(unittest.TestCase):
         backend.compute = lambda graph: (was_ahead.append(backend._ahead is not None), compute(graph))[1]
         with unittest.mock.patch.object(client, "call", wraps=client.call) as call:
             for seed, setup in enumerate("aab"):
-                run = remote.Run()
+                run = runs.Run()
                 with backend.running(run):
                     backend.begin_steps(setup)
                     self.assert_step(backend, seed)
@@ -143,8 +143,8 @@ class RecordedOnCluster(unittest.TestCase):
         self.assertEqual(sum(c.args[1].endswith("/recorded") for c in call.call_args_list), 6)
 
     def test_a_larger_graph_is_placed_again(self):
-        backend, run = self.deployment(), remote.Run()
-        self.addCleanup(remote.end, self.cluster, run)
+        backend, run = self.deployment(), runs.Run()
+        self.addCleanup(runs.end, self.cluster, run)
         with backend.running(run):
             self.assert_step(backend, 0)
             epoch = self.cluster.deployment(backend.target.part)["epoch"]
@@ -153,8 +153,8 @@ class RecordedOnCluster(unittest.TestCase):
         self.assertNotIn("changed", run.numerics)
 
     def test_a_new_plan_waits_for_an_open_run(self):
-        first, second, run = self.deployment(reserve=1), self.deployment(reserve=1), remote.Run()
-        self.addCleanup(remote.end, self.cluster, run)
+        first, second, run = self.deployment(reserve=1), self.deployment(reserve=1), runs.Run()
+        self.addCleanup(runs.end, self.cluster, run)
         with first.running(run):
             self.assert_step(first, 0)
         blocked = []
@@ -162,7 +162,7 @@ class RecordedOnCluster(unittest.TestCase):
         def end_the_first_run_when_blocked(reason, *_):
             blocked.append(reason.startswith("Waiting for another prompt"))
             if blocked[-1]:
-                remote.end(self.cluster, run)
+                runs.end(self.cluster, run)
 
         with unittest.mock.patch.object(second.target, "_report", end_the_first_run_when_blocked):
             self.assert_step(second, 1, side=64)
@@ -176,8 +176,8 @@ class RecordedOnCluster(unittest.TestCase):
         self.assertTrue(torch.equal(recording.call(backend, torch.nn.functional.linear, x, merged), want))
 
     def test_an_adapter_is_not_sent_in_later_steps(self):
-        backend, run, client = self.deployment(), remote.Run(), self.cluster.client()
-        self.addCleanup(remote.end, self.cluster, run)
+        backend, run, client = self.deployment(), runs.Run(), self.cluster.client()
+        self.addCleanup(runs.end, self.cluster, run)
         layers = [((noise(WIDTH, WIDTH, seed=i) / 16).half(), noise(WIDTH, seed=i)) for i in range(40)]
 
         def adapted(model, x):
@@ -206,7 +206,7 @@ class RecordedOnCluster(unittest.TestCase):
             return (out @ text.T).softmax(-1) @ text
 
         for seed, tokens in enumerate((77, 77, 77, 60)):
-            run, text = remote.Run(), noise(tokens, WIDTH, seed=seed)
+            run, text = runs.Run(), noise(tokens, WIDTH, seed=seed)
             with backend.running(run), torch.inference_mode():
                 self.assertTrue(
                     torch.equal(recording.call(backend, attend, self.model, text), attend(self.local, text))

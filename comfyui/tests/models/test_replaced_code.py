@@ -26,10 +26,10 @@ from test_lora import LoRAAdapter
 
 from comfyui import recording
 from comfyui.errors import NeedsLocalModel
+from comfyui.forwards.runs import Run
 from comfyui.host import provenance
 from comfyui.models import diffusion, parts, vae_batches
 from comfyui.recording import headers, loading, overrides
-from comfyui.remote import Run
 from models import test_recorded
 from models.test_recorded import LAYER, SmallModel
 from models.test_recorder import noise

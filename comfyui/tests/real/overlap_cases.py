@@ -172,7 +172,7 @@ class Household:
 
     def observe(self, run) -> list[torch.Tensor]:
         """Returns the tensors of a run, and keeps the metadata of its answers."""
-        take, self.answers = self.pack.remote.Run.take, []
+        take, self.answers = self.pack.forwards.runs.Run.take, []
 
         def keep(of, metadata, seconds):
             now = time.monotonic()
@@ -181,7 +181,7 @@ class Household:
                 self.on_answer()
             return take(of, metadata, seconds)
 
-        with mock.patch.object(self.pack.remote.Run, "take", keep):
+        with mock.patch.object(self.pack.forwards.runs.Run, "take", keep):
             return harness.flatten(run())
 
     def list_replicas(self) -> set[tuple[str, ...]]:

@@ -261,7 +261,7 @@ class TurnedOff(case.Connected):
     def test_a_step_stays_together(self):
         sample = functools.partial(self.sample, self.load(), cfg=2.0, negative=case.server.condition(3, seed=2))
         want = sample()
-        with without("comfy.samplers._calc_cond_batch"), mock.patch("comfyui.remote.Run.notify") as notify:
+        with without("comfy.samplers._calc_cond_batch"), mock.patch("comfyui.forwards.runs.Run.notify") as notify:
             self.assertTrue(torch.equal(sample(), want))
         self.assertIn("stay together because of the changed sampling code", str(notify.call_args_list))
 

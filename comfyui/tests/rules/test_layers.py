@@ -37,8 +37,6 @@ LAYERS = (
     "__init__ startup",
 )
 RANKS = {name: rank for rank, layer in enumerate(LAYERS) for name in layer.split()}
-# remote.py has the hand-written model, but also Run and Request, which both forms use.
-EXCEPTIONS = {("forwards/forward_cache.py", "remote"), ("recording/deployment.py", "remote")}
 
 CORE = "lookahead/core"
 VIEW = "lookahead/view"
@@ -121,7 +119,7 @@ class Layers(unittest.TestCase):
         self.assertEqual(set(map(find_unit, self.files)), set(RANKS))
 
     def test_no_import_points_upwards(self):
-        self.assertEqual(find_upward_imports(self.files), EXCEPTIONS)
+        self.assertEqual(find_upward_imports(self.files), set())
 
     def test_every_kind_of_import_is_found(self):
         files = {

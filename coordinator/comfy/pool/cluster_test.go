@@ -394,7 +394,7 @@ func TestPlacementsThatAreNotHere(t *testing.T) {
 			t.Errorf("%s: %s\nthe client hears %v", name, d, h.kinds())
 		}
 	}
-	text, err := os.ReadFile("../../../comfyui/remote.py")
+	text, err := os.ReadFile("../../../comfyui/forwards/runs.py")
 	if err != nil {
 		t.Fatal(err)
 	}

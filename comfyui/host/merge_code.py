@@ -13,12 +13,23 @@ from typing import Any
 
 import comfy.lora
 
-from .. import lora
-from ..host import provenance
+from . import provenance
 
 MERGE_METHODS = ("calculate_weight",)
 BYPASS_METHODS = ("h", "g", "bypass_forward")
 DORA_FUNCTION = "weight_decompose"
+# The roles of the weights of ComfyUI's adapters, in order. Hand-written graphs lack each role that begins with !.
+ADAPTER_WEIGHTS = {
+    "lora": ("up", "down", "alpha", "!a convolution's LoRA (lora_mid)", "dora_scale", "reshape"),
+    "loha": (
+        *("hada_w1_a", "hada_w1_b", "alpha", "hada_w2_a", "hada_w2_b"),
+        *("!a convolution's LoHa (hada_t1)", "!a convolution's LoHa (hada_t2)", "dora_scale"),
+    ),
+    "lokr": (
+        *("lokr_w1", "lokr_w2", "alpha", "lokr_w1_a", "lokr_w1_b", "lokr_w2_a", "lokr_w2_b"),
+        *("!a convolution's LoKr (lokr_t2)", "dora_scale"),
+    ),
+}
 
 NamedCode = tuple[str, Any]
 
@@ -43,8 +54,14 @@ def find_foreign(patcher: Any, bypass_hooks: Iterable[Any] = ()) -> dict[str, An
     if patches:
         used.append(("comfy.lora.calculate_weight", comfy.lora.calculate_weight))
     used += [helper for _, code in used for helper in _list_helpers(code)]
-    is_dora_used = any(map(lora.has_magnitudes, adapters))
+    is_dora_used = any(map(_has_magnitudes, adapters))
     return {name: code for name, code in used if is_foreign(code) and (is_dora_used or name != DORA_FUNCTION)}
+
+
+def _has_magnitudes(adapter: Any) -> bool:
+    """Returns whether one of ComfyUI's adapters is a DoRA."""
+    parts = zip(ADAPTER_WEIGHTS.get(getattr(adapter, "name", ""), ()), getattr(adapter, "weights", ()))
+    return any(role == "dora_scale" and part is not None for role, part in parts)
 
 
 def _list_methods(instances: list[Any], names: tuple[str, ...]) -> Iterator[NamedCode]:
