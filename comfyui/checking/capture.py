@@ -21,7 +21,6 @@ from ..lookahead.executor.running import RunningPrompt
 from ..lookahead.protocol import payload
 from ..prompts import graph
 from ..prompts.plan import INPUT_NODE, Mode
-from ..sampling import known_code
 from . import model_changes, verdict
 from .automatic import Checker
 from .references import ModelFile, Reference, describe_setup, identify_file, list_model_links
@@ -215,7 +214,7 @@ class _Capture:
         forward = Forward(data, conditions, names, x, sigma, denoised, model_changes.digest_data(patcher, sigma))
         function = getattr(arguments["sampler"], "sampler_function", arguments["sampler"].sample)
         cause = self._reference.other_cause or model_changes.find_patch(patcher, options)
-        cause = cause or ("" if known_code.is_known(function) else provenance.describe_unknown(function))
+        cause = cause or ("" if provenance.is_known(function) else provenance.describe_unknown(function))
         encoded, is_rounded = (
             payload.encode([[vars(forward)]], "the first step"),
             model_changes.has_rounded_guidance(model, conds),

@@ -24,10 +24,9 @@ from comfy.patcher_extension import CallbacksMP, WrappersMP
 from .. import remote
 from ..forwards import model_calls, runs
 from ..forwards.model_calls import ModelCall
-from ..host.provenance import is_comfyui_code
+from ..host.provenance import OWN_WRAPPER, is_comfyui_code
 from ..recording.deployment import Deployment
 from ..sampling import forms, known_code
-from ..sampling.known_code import OWN_WRAPPER
 from . import arguments, pacing
 
 MIN_BATCHES = 2  # in flight if memory allows, however many forwards each has

@@ -28,6 +28,11 @@ from . import literals, speed
 
 COMFYUI, DISTORCH, TORCH, LIBRARY, PACK = "ComfyUI", "distorch", "PyTorch", "library", "pack"  # origins of a file
 COMFYUI_NODES = "ComfyUI's nodes"  # the origin of its files outside the package comfy
+COMFYUI_ORIGINS = (COMFYUI, COMFYUI_NODES)
+KNOWN_ORIGINS = (*COMFYUI_ORIGINS, TORCH, DISTORCH)
+# The keys under which the pack adds its own wrappers to a model.
+OWN_WRAPPER = "distorch"  # batching.compute
+SHARING_WRAPPER = "distorch_shared_steps"  # SharedSampling, which only divides a call
 # Prefixes of the Python modules whose functions are part of a model's formula.
 FORMULA_MODULES = ("comfy.ldm", "comfy.ops", "comfy.rmsnorm", "comfy.taesd", "torch.nn")
 MEMORY_FUNCTIONS = frozenset(("cast_bias_weight", "uncast_bias_weight", "run_every_op"))  # in comfy.ops
@@ -75,10 +80,17 @@ def is_foreign(value: Any, is_method: bool = False) -> bool:
     return PACK in origins or COMFYUI_NODES in origins or is_method and LIBRARY in origins
 
 
+def is_known(value: Any) -> bool:
+    """Returns whether a callable, and each function that it wraps, comes from ComfyUI, PyTorch or distorch."""
+    layers = list(unwrap(value))
+    layers += [type(layer).__call__ for layer in layers]
+    return all(find_origin(layer) in KNOWN_ORIGINS for layer in layers)
+
+
 def is_comfyui_code(function: Any) -> bool:
     """Returns whether a function or method is ComfyUI's own, for a shortcut that relies on the shape of its loop."""
     function = remove_overrides(getattr(function, "__func__", function))
-    return isinstance(function, types.FunctionType) and find_origin(function) in (COMFYUI, COMFYUI_NODES)
+    return isinstance(function, types.FunctionType) and find_origin(function) in COMFYUI_ORIGINS
 
 
 def describe_unknown(code: Any) -> str:

@@ -15,7 +15,8 @@ import torch
 from comfy.patcher_extension import WrappersMP
 
 from ..deferred.steps import KEY, Evaluator
-from ..sampling import known_code, step_pairs
+from ..host import provenance
+from ..sampling import step_pairs
 from . import CATEGORY
 
 # The deterministic single-step samplers that read only the model's result.
@@ -58,7 +59,7 @@ def make_parallel(sampler: Any) -> Any:
     name = getattr(function, "__name__", type(sampler).__name__).removeprefix("sample_").removesuffix("_function")
     if not any(function is comfy.samplers.sampler_object(known).sampler_function for known in list_samplers()):
         raise _make_refusal(name.replace("unipc", "uni_pc"), _explain_unsupported(name))
-    if not known_code.is_known(function):
+    if not provenance.is_known(function):
         raise _make_refusal(name, "another pack has replaced it")
     if sampler.extra_options.get("s_churn"):
         raise _make_refusal(name, "its s_churn adds new noise in each step")

@@ -25,21 +25,9 @@ from ..host import entries, provenance
 from . import forms
 from . import state as sampling_state
 
-OWN_WRAPPER = "distorch"  # the key of batching.compute
-SHARING_WRAPPER = "distorch_shared_steps"  # the key of lookahead's SharedSampling, which only divides a call
 UNKNOWN_SAMPLING = "the changed sampling code of this ComfyUI"
 STEP_CALLBACKS = ("on_prepare_state", "on_apply_hooks")  # a patcher runs them in every call of calc_cond_batch
 STEP_METHODS = ("prepare_state", "apply_hooks", "prepare_hook_patches_current_keyframe")  # likewise
-
-_COMFYUI_ORIGINS = (provenance.COMFYUI, provenance.COMFYUI_NODES)
-_KNOWN_ORIGINS = (*_COMFYUI_ORIGINS, provenance.TORCH, provenance.DISTORCH)
-
-
-def is_known(value: Any) -> bool:
-    """Returns whether a callable, and each function that it wraps, is known code."""
-    layers = list(provenance.unwrap(value))
-    layers += [type(layer).__call__ for layer in layers]
-    return all(provenance.find_origin(layer) in _KNOWN_ORIGINS for layer in layers)
 
 
 def find_in_step(model: Any, conds: list[Any], options: dict[str, Any]) -> str:
@@ -50,7 +38,7 @@ def find_in_step(model: Any, conds: list[Any], options: dict[str, Any]) -> str:
     if not boundary.is_on(boundary.Feature.SPLIT_STEPS):
         return UNKNOWN_SAMPLING
     for function in _list_step_functions(model.current_patcher, options):
-        if not is_known(function):
+        if not provenance.is_known(function):
             return provenance.describe_unknown(function)
     if found := find_in_calls([comfy.samplers._calc_cond_batch], list_step_objects(model, conds)):
         return found
@@ -83,9 +71,9 @@ def find_in_calls(functions: Iterable[Any], objects: Iterable[Any]) -> str:
         pending = []
         for layer in layers:
             origin = provenance.find_origin(layer)
-            if origin not in _KNOWN_ORIGINS:
+            if origin not in provenance.KNOWN_ORIGINS:
                 return provenance.describe_unknown(layer)
-            if origin in _COMFYUI_ORIGINS and isinstance(layer, types.FunctionType) and layer not in followed:
+            if origin in provenance.COMFYUI_ORIGINS and isinstance(layer, types.FunctionType) and layer not in followed:
                 followed.add(layer)
                 names.update(used := _list_names(layer.__code__))
                 imported = _list_callables(layer.__globals__, used)  # ComfyUI also imports functions of libraries
@@ -132,7 +120,7 @@ def _list_step_functions(patcher: Any, options: dict[str, Any]) -> Iterator[Any]
     """Yields the callbacks and wrappers that run inside batching.compute."""
     wrappers = (options.get("transformer_options") or {}).get("wrappers") or {}
     outer = wrappers.get(WrappersMP.CALC_COND_BATCH) or {}
-    yield from _flatten([outer[key] for key in itertools.dropwhile(lambda key: key != OWN_WRAPPER, outer)])
+    yield from _flatten([outer[key] for key in itertools.dropwhile(lambda key: key != provenance.OWN_WRAPPER, outer)])
     yield from _flatten([wrappers.get(WrappersMP.APPLY_MODEL), wrappers.get(WrappersMP.DIFFUSION_MODEL)])
     yield from _flatten([patcher.weight_wrapper_patches, *map(patcher.callbacks.get, STEP_CALLBACKS)])
     yield options.get("model_function_wrapper")

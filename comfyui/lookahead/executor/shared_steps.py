@@ -20,7 +20,8 @@ from ...endpoint import state as endpoint_state
 from ...forwards.call_cache import Call
 from ...forwards.outcome import Outcome
 from ...gain import wording
-from ...sampling import known_code, rows
+from ...host import provenance
+from ...sampling import rows
 from ..calls import keys, results, steps, surroundings
 from ..calls.description import NoKey
 from ..core import events
@@ -140,7 +141,7 @@ class SharedSampling:
         self._options = steps.identify_options(options := extra_args["model_options"])
         inner = options["transformer_options"]
         wrappers = inner.get("wrappers", {})
-        own = {**wrappers.get(WrappersMP.CALC_COND_BATCH, {}), known_code.SHARING_WRAPPER: [self._compute_step]}
+        own = {**wrappers.get(WrappersMP.CALC_COND_BATCH, {}), provenance.SHARING_WRAPPER: [self._compute_step]}
         options = {
             **options,
             "transformer_options": {**inner, "wrappers": {**wrappers, WrappersMP.CALC_COND_BATCH: own}},
