@@ -22,7 +22,7 @@ from .. import recording, refuse
 from ..errors import shown
 from ..forwards import model_calls, replicas
 from ..forwards.runs import Run
-from ..host import easycache, interrupt
+from ..host import easycache, interrupt, provenance
 from ..recording.deployment import Deployment
 from ..remote import RemoteModel
 from . import forms, hook_conditions, known_code, rows
@@ -236,7 +236,7 @@ def _find_late_steps(conds: list[Any], timestep: Any, options: Options) -> list[
     starts = [cond["timestep_start"] for cond in controlled if "timestep_start" in cond]
     starts += [c.timestep_range[0] for cond in controlled for c in _chain(cond["control"]) if c.timestep_range]
     patches = {
-        name: list(filter(known_code.is_known, listed)) for name, listed in (options.get("patches") or {}).items()
+        name: list(filter(provenance.is_known, listed)) for name, listed in (options.get("patches") or {}).items()
     }
     timed = [p for listed in patches.values() for p in listed if _find_start(p) is not None and hasattr(p, "models")]
     starts += [_find_start(p) for p in timed] + hook_conditions.find_starts(conds)
