@@ -205,7 +205,7 @@ class Script(unittest.TestCase):
             self.now += 0.25
         job = decision.job
         self.post(events.TurnPlaced(job, is_delegated=job is not None))
-        computed = plan.shareable.keys() - plan.sampled - set(pending)
+        computed = plan.shareable - plan.sampled - set(pending)
         self.post(events.OutputsHeld({plan.digests[node]: Held([], None) for node in computed}))
         return job
 
@@ -288,10 +288,10 @@ class Script(unittest.TestCase):
         self.end_job()
 
     def fail_queues(self, failure, count):
-        """Runs queues of two prompts, and fails each job that starts during a queue's first prompt."""
+        """Runs queues of two prompts, and fails each job that starts before a queue's second prompt."""
         for _ in range(count):
-            self.wait(301)
             sent_before = len(self.list_sent())
+            self.wait(301)
             self.enqueue([self.prompt(self.now + 1)])
             self.begin(self.prompt(self.now))
             self.tick()

@@ -123,7 +123,7 @@ def _describe_running(state: State, running: Running, label: str) -> dict[str, A
     job = running.job if running.is_placed else state.jobs.get(plan.key)
     if job is not None and not job.is_done:
         return {HERE: Activity(Kind.WAITING, label)}
-    if running.taken_job is not None and running.job is None:  # ComfyUI has taken over.
+    if running.gpu_loss or running.taken_job is not None and running.job is None:  # ComfyUI has taken over.
         return {HERE: Activity(Kind.CURRENT, label)}
     place = running.gpu or running.chosen_gpu or running.route.place
     seconds_left = outlook.forecast_first_turn(state) if _has_forecast(state, plan, place, running.pace) else None
@@ -137,7 +137,8 @@ def _describe_running(state: State, running: Running, label: str) -> dict[str, A
     if place == TOGETHER:
         members = sorted(running.list_members())
         if not members:
-            return dict.fromkeys((HERE, *state.household.others), Activity(Kind.INVITED, label))
+            invited = running.route.members or (HERE, *state.household.others)
+            return {HERE: Activity(Kind.WAITING, label), **dict.fromkeys(invited, Activity(Kind.INVITED, label))}
         shared = activity._replace(kind=Kind.TOGETHER if len(members) > 1 else Kind.CURRENT)
         return {HERE: Activity(Kind.WAITING, label), **dict.fromkeys(members, shared)}
     if place != HERE:

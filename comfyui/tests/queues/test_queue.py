@@ -4,7 +4,7 @@
 """Use my other GPUs from end to end: queues go through the hooks and a confined worker. See rig/."""
 
 import script
-from rig import OTHER_PC, SWITCH_ON, THIS_PC, previews
+from rig import OTHER_PC, SWITCH_ON, previews
 from rig.comfyui import list_texts
 from rig.scene import MAX_ROUNDING, Scene, measure_error
 from rig.workflows import LORA, STEPS, add_second_sampler, find_seed, make_prompt, make_sampler, node
@@ -29,7 +29,7 @@ class Queue(Scene):
         self.assert_like_alone(prompts, results, extra_pnginfo={"workflow": 1})
         self.assertEqual(self.rig.settle()["jobs"], 0, "the answers of a finished prompt still take memory")
         queue = self.comfyui.request("/distorch/sidebar")["last_queue"]
-        self.assertEqual(queue["shares"], {THIS_PC: 1, OTHER_PC: 3})
+        self.assertEqual(queue["shares"], {"this GPU": 1, OTHER_PC: 3})
         self.assertEqual(queue["headline"], "4 prompts took 4 s, 4.0 times as fast as ComfyUI alone", queue["detail"])
 
     def test_the_other_pc_is_checked_against_comfyuis_own_step(self):

@@ -119,10 +119,10 @@ class Routes(Script):
         self.post(events.SamplingEnded("sampler", place, engine))
         self.post(events.OutputsHeld({running.item.plan.digests["sampler"]: Held([], frozenset([0]))}))
         self.stamps = self.query(route_view.list_stamps)
-        self.history = self.query(route_view.describe_history)
         waited_seconds = self.now - running.pace.start if job else 0.0
         fields = {"waited_seconds": waited_seconds, **fields}
         self.end(**{"has_hits": job is not None, "is_substituted": place != HERE, **fields})
+        self.history = route_view.describe_history(self.state, running.item.id)
         self.tick()
         return place
 
@@ -455,6 +455,25 @@ class Menu(Routes):
         self.configure(route="together")
         self.assertIs(self.reach_turn().engine, Engine.MIXED)
 
+    def test_all_together_names_only_the_gpus_that_the_coordinator_would_use(self):
+        self.estimates = estimate(8, 8, Estimate(4, members=(ATTIC,)))
+        self.configure(route="together")
+        shown = self.preview()
+        self.assertEqual((shown["headline"], shown["times"][0]["label"]), ("Runs on attic", "On attic"))
+        self.assertIn("more GPUs would not", shown["reason"])
+
+    def test_all_together_shows_the_gpus_and_the_time_of_its_last_prompts(self):
+        self.estimates = estimate(8, 8, Estimate(0.14, members=(HERE, ATTIC)))
+        self.configure(route="together")
+        self.assertEqual(self.preview()["headline"], "Runs on this GPU and attic")
+        for _ in range(2):
+            self.reach_turn()
+            self.post(events.StepMade("sampler", 0, 4, gpus=["den"]))
+            self.finish()
+        shown = self.preview()
+        self.assertEqual(shown["headline"], "Runs on this GPU")
+        self.assertEqual(tuple(shown["times"][0].values()), ("On this GPU as a split model", 8, True))
+
     def test_the_menu_and_run_on_accept_the_same_spellings(self):
         second = make_gpu("attic/cuda:1", key="attic/GPU-2", device="cuda:1", memory_bytes=2)
         loft = make_gpu("loft", device="cuda:0")
@@ -515,9 +534,9 @@ class Menu(Routes):
 
 
 class Memory(Routes):
-    def exhaust(self, obstacle="", agent_obstacle=""):
+    def exhaust(self, obstacle="", node=""):
         """Returns the core's reply. If that is a route, the prompt restarts there."""
-        reply = self.await_route(lambda waited: events.MemoryExhausted(obstacle, waited, agent_obstacle))
+        reply = self.await_route(lambda waited: events.MemoryExhausted(obstacle, waited, node))
         if isinstance(reply, actions.RouteChosen):
             self.post(events.PromptRestarted(self.state.running.item, reply.route))
             self.await_turn()
@@ -573,9 +592,9 @@ class Memory(Routes):
         self.end(is_success=False)
         self.assertEqual(self.run_image(), ATTIC)
 
-    def test_an_agent_gets_no_node_that_only_a_child_can_compute(self):
+    def test_no_route_takes_a_node_that_runs_only_in_comfyui(self):
         self.reach_turn()
-        self.assertIn("it needs ComfyUI's loader", self.exhaust(agent_obstacle="it needs ComfyUI's loader").text)
+        self.assertIn("node save (Save) runs only in ComfyUI", self.exhaust(node="save").text)
 
     def test_a_model_beyond_each_pc_is_split_and_waits_for_a_lost_pc(self):
         too_large = Estimate(0, obstacle="it needs 60 GiB")

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Gives the running prompt's samplers a partner, and decides how long a step waits for that partner's rows.
+"""Starts the job of the running prompt's partner, and decides how long a step waits for that partner's rows.
 
 ComfyUI divides each step in the same way whether or not the partner's child computes its rows.
 """
@@ -11,7 +11,7 @@ from __future__ import annotations
 import dataclasses
 
 from ....prompts import graph
-from ....prompts.plan import INPUT_NODE, Cut, Plan, make_stand_in
+from ....prompts.plan import INPUT_NODE, NO_JOB, Cut, JobPlan, make_stand_in
 from ...reasons import Reason
 from .. import events
 from ..actions import Choice, Decision
@@ -22,19 +22,8 @@ from ..timing.forecast import HERE
 from ..timing.pace import Loaded
 from ..workers import idle_jobs, jobs, ownership
 from ..workers.job import Purpose
-from . import filters, origins, schedule
+from . import filters, schedule
 from .division import Partner
-from .routes import Cause
-
-
-def list_partners(state: State, running: Running) -> dict[str, Partner]:
-    """Returns the partner of each sampler that has one. A sampling that was made before keeps its division."""
-    route = running.route
-    if route.place != HERE or route.cause is Cause.CHOICE:
-        return {}
-    partners = dict.fromkeys(running.item.plan.loaders, route.partner)
-    partners |= {node: origins.read_partner(state.household, origin) for node, origin in running.wanted.items()}
-    return {node: partner for node, partner in partners.items() if partner is not None}
 
 
 def begin(state: State, running: Running, event: events.SharingBegan) -> None:
@@ -143,8 +132,10 @@ def _start_job(state: State, running: Running, sampler: str, partner: Partner) -
             ownership.update(state)
             state.outbox.tick_soon()
     elif child.is_idle:
-        cut = _cut(running.item.plan, sampler, list_held(running.item.plan, state.held))
-        if cut.missing:
+        planned = state.find_job(running.item.plan, gpu) or NO_JOB
+        held = list_held(running.item.plan, planned, state.held)
+        cut = _cut(planned, sampler, held) if planned.runs(sampler) else None
+        if cut is None or cut.missing:
             _drop_out(state, running, gpu, Reason.NEEDS_LOCAL_DATA())
             return
         running.chosen_gpu = ""
@@ -156,7 +147,7 @@ def _start_job(state: State, running: Running, sampler: str, partner: Partner) -
             jobs.drop(state, job, "the running prompt needs its GPU")
 
 
-def _cut(plan: Plan, sampler: str, held: set[str]) -> Cut:
+def _cut(plan: JobPlan, sampler: str, held: set[str]) -> Cut:
     """Returns the job that builds one sampler's model, and gets all data from ComfyUI.
 
     The other loaders do not run. They keep their models in the child's cache.

@@ -11,7 +11,6 @@ from ..placement import schedule
 from ..retries import failures
 from ..state import State
 from . import idle_jobs, jobs
-from .pool import Child
 from .worker import Stage, Trigger
 
 MIN_IDLE_SECONDS = 600.0  # A child stays this long after its last job, even if no further one is expected.
@@ -41,8 +40,19 @@ def stop_idle(state: State, tick: events.Tick) -> None:
             if child.loaded.files and state.latest is not None:
                 state.switch.request_warm_up(state.latest.plan, child.gpu)
             state.pool.stop(state.now, child, AWAY)
-        elif not _could_serve(state, child):
+        elif not _could_serve(state, child.gpu):
             state.pool.stop(state.now, child, "it is idle, and its GPU is not in use")
+
+
+def retest_returned(state: State) -> None:
+    """Repeats the short test of a GPU that is in use again and has lost its child. That starts a new one."""
+    for gpu, identity in state.identities.items():
+        if not _could_serve(state, gpu):
+            state.unused_gpus.add(gpu)
+        elif gpu in state.unused_gpus:
+            state.unused_gpus.remove(gpu)
+            if state.pool.find_own(gpu) is None:
+                state.proofs.revoke(identity)
 
 
 def forget_agents_models(state: State) -> None:
@@ -51,8 +61,8 @@ def forget_agents_models(state: State) -> None:
         state.routing.loaded = {}
 
 
-def _could_serve(state: State, child: Child) -> bool:
-    is_listed = child.gpu in state.household.others
+def _could_serve(state: State, gpu: str) -> bool:
+    is_listed = gpu in state.household.others
     return is_listed and state.settings.uses_other_gpus and state.settings.route != options.THIS_GPU
 
 
