@@ -111,7 +111,7 @@ def _add_jobs(
     ]
     # ComfyUI downloads a LoRA for its own loader, so that prompt needs no other GPU.
     needs_other_pc = bool(unreadable or plan.remote_files) or not plan.find_split()
-    lacking = [(file, pcs) for files in remote.values() for file, pcs in files.items()]
+    lacking = [(file, pcs) for node in flow.order for file, pcs in remote.get(node, {}).items()]
     if skipped and needs_other_pc and all(file in offered for file, _ in lacking):
         files = sorted({file for node in skipped for file in loaders[node]})
         return _add_missing_files(dataclasses.replace(plan, jobs=jobs), flow, skipped, files, unreadable)

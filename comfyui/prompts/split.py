@@ -16,7 +16,7 @@ from .graph import ancestors
 from .moves import Move
 from .plan import SplitPlan, is_chained
 from .refusals import NO_SAMPLER, Obstacle, Refusal
-from .sockets import RESULT_TYPES
+from .sockets import RESULT_TYPES, WEIGHT_TYPES
 
 # A node that gets a model and loads larger files builds a new model from the given one's weights, as SUPIR does.
 MAX_PATCH_BYTES = 1 << 30
@@ -59,7 +59,9 @@ def _find_own_refusal(flow: Dataflow, node: str, found: Mapping[str, Move]) -> R
     if move := found.get(node):
         is_blocking = not move.node and "MODEL" in kind.outputs
         return flow.refuse(Obstacle.NODE, node, move.obstacle) if is_blocking else None
-    builds_model = flow.sizes[node] > MAX_PATCH_BYTES if flow.taken[node] else "MODEL" in kind.outputs
+    # A pipe declares a MODEL output even if it gets no model.
+    loads_model = "MODEL" in kind.outputs and (flow.sizes[node] > 0 or WEIGHT_TYPES.issuperset(kind.outputs))
+    builds_model = flow.sizes[node] > MAX_PATCH_BYTES if flow.taken[node] else loads_model
     if builds_model and not flow.is_cluster_loader(node):
         return flow.refuse(Obstacle.OWN_MODEL, node)
     if node in flow.samplers and flow.find_diffusion_loaders(node) and flow.passes_model(node):

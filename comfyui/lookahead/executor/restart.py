@@ -131,7 +131,9 @@ class FirstRun:
         kind = plan.classes.get(node)
         if kind is None or kind.is_output:
             return False
-        is_known_builder = node in self.builders and node in self._repeatable and not kind.obstacle
+        # ComfyUI itself runs a builder again after an eviction. One with IS_CHANGED may count its runs.
+        is_stable = not kind.may_change or node in self._repeatable
+        is_known_builder = node in self.builders and is_stable and not kind.obstacle
         return kind.is_pure or node in plan.movable or is_known_builder
 
     def _name(self, node: str) -> str:

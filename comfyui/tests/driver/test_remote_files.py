@@ -233,6 +233,13 @@ class Plans(Laptop):
         plan = self.plan(unchanged(lora=lora, sampler=sampler(model=["lora", 0])))
         self.assertEqual((plan.remote_files, str(plan.jobs[WorkerKind.LOCAL])), ({}, "a.sft is only on attic"))
 
+    def test_a_remote_lora_in_a_disabled_branch_prevents_no_job(self):
+        self.refresh("loras/a.sft")
+        lora = node("LoraLoader", model=["model", 0], lora_name="a.sft")
+        switch = node("ComfySwitchNode", switch=False, on_true=["lora", 0], on_false=["model", 0])
+        plan = self.plan(unchanged(lora=lora, switch=switch, sampler=sampler(model=["switch", 0])))
+        self.assertIn("sampler", plan.jobs[WorkerKind.LOCAL].targets)
+
     def test_a_node_outside_the_job_gets_the_clusters_model(self):
         self.refresh(f"vae/{AE}")
         preview = node("VAEDecode", vae=["vae", 0])

@@ -48,6 +48,14 @@ class Plans(unittest.TestCase):
         found = plan().split
         self.assertEqual((found.nodes, found.left_out), ({"model", "clip", "vae", "text", "sampler", "decode"}, None))
 
+    def test_pipe_without_a_model_loads_none(self):
+        found = plan(
+            first=node("OtherContext"),
+            second=node("OtherContext", pipe=["first", 0], model=["model", 0]),
+            sampler=sampler(model=["second", 1]),
+        ).split
+        self.assertLessEqual({"model", "sampler", "decode"}, found.nodes)
+
     def test_local_models_stay_in_comfyui(self):
         found = plan(clip=LOCAL_CLIP, vae=LOCAL_VAE).split
         self.assertEqual(classes(found.replacements), {"model": moves.MODEL_LOADER})

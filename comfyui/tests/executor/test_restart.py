@@ -126,15 +126,15 @@ class FinishedNodes(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(self.first_run.find_unrepeatable_builder(), "")
         await self.finish("patch")
 
-    async def test_a_packs_builder_runs_again_only_if_it_is_known_to_have_no_side_effect(self):
+    async def test_a_packs_builder_runs_again_unless_it_may_count_its_runs_or_is_an_output(self):
         unknown = NodeClass(("MODEL",))
         cases = (
-            ("Patch", unknown, False, False),
+            ("Patch", unknown, False, True),
             ("Patch", unknown, True, True),
             ("Patch", NodeClass(("MODEL",), is_pure=True), False, True),
             ("Patch", NodeClass(("MODEL",), may_change=True), True, False),
             ("Patch", NodeClass(("MODEL",), is_output=True), True, False),
-            ("Power Lora Loader (rgthree)", unknown, False, True),
+            ("Power Lora Loader (rgthree)", NodeClass(("MODEL",), may_change=True), False, True),
         )
         for *case, runs_again in cases:
             with self.subTest(case):
@@ -154,8 +154,8 @@ class FinishedNodes(unittest.IsolatedAsyncioTestCase):
         self.waits = not disabled.called
         return way.choose_restart("sampler", ClusterError("attic is lost"))
 
-    async def test_a_split_model_waits_for_its_pc_instead_of_repeating_an_unknown_builder(self):
-        await self.build("Patch", NodeClass(("MODEL",)))
+    async def test_a_split_model_waits_for_its_pc_instead_of_repeating_a_changing_builder(self):
+        await self.build("Patch", NodeClass(("MODEL",), may_change=True))
         with self.assertRaisesRegex(Unavailable, r"(?s)attic is lost.*\(Patch\) would run twice"):
             await self.fail_split_model()
         self.assertTrue(self.waits)
