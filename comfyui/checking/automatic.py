@@ -16,7 +16,8 @@ from ..lookahead.calls.first_steps import Forward
 from ..lookahead.core.gpus import GPU, Household, Identity
 from ..lookahead.core.placement import pins
 from ..lookahead.core.queued import Queued
-from ..lookahead.core.retries.proofs import Reference, omit_numbers
+from ..lookahead.core.retries.proofs import omit_numbers
+from ..lookahead.core.workers.job import Reference
 from ..lookahead.core.workers.job import Job
 from ..lookahead.driver.planning import files
 from ..lookahead.driver.processes import repeats

@@ -14,9 +14,9 @@ from typing import Any, TypedDict
 import torch
 from comfy.patcher_extension import WrappersMP
 
+from ...host import provenance
 from ...forwards.call_cache import Call
 from ...host import values
-from ...sampling import known_code
 from . import keys, model_setup, results
 from .surroundings import Surroundings
 
@@ -131,7 +131,7 @@ def _copy_forward(
         return
     function = _find_sampling_function(call)
     cause = model_setup.find_patch(patcher, options)
-    cause = cause or ("" if known_code.is_known(function) else known_code.describe(function))
+    cause = cause or ("" if provenance.is_known(function) else provenance.describe_unknown(function))
     given = [each for listed in conds for each in listed or ()]
     if any(each.get(name) is not None for each in given for name in ("control", "gligen", "hooks")):
         cause = cause or "a ControlNet or a hook"

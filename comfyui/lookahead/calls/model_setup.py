@@ -16,7 +16,7 @@ from typing import Any
 
 import torch
 
-from ...sampling import known_code
+from ...host import provenance
 
 WRAPPER_KEY = "distorch-check"
 SAMPLED_VALUES = 16  # of each tensor
@@ -76,7 +76,7 @@ def find_patch(patcher: Any, options: Mapping[str, Any]) -> str:
     names = [
         *(name for name in ("model_function_wrapper", "context_handler") if name in options),
         *(name for name, value in inner.items() if name not in NEUTRAL_OPTIONS and not _is_empty(value)),
-        *(key for key in wrappers if key not in (WRAPPER_KEY, known_code.OWN_WRAPPER, known_code.SHARING_WRAPPER)),
+        *(key for key in wrappers if key not in (WRAPPER_KEY, provenance.OWN_WRAPPER, provenance.SHARING_WRAPPER)),
         *(name for name in patcher.object_patches if name != "model_sampling"),
         *patcher.injections,
         *patcher.weight_wrapper_patches,

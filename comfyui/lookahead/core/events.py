@@ -18,7 +18,8 @@ from .placement.routes import Engine, GroupDoubt, Route
 from .queued import Held, Queued
 from .records import File
 from .retries.failures import Failure
-from .retries.proofs import GuestVersion, Reference, Replacements
+from .retries.proofs import GuestVersion, Replacements
+from .workers.job import Reference
 from .timing.estimates import Estimates, Subject
 from .timing.times import StoredTimes
 from .workers.job import Job

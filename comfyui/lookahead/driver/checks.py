@@ -12,7 +12,7 @@ from ...prompts.graph import Link
 from ..core.gpus import GPU, Household
 from ..core.placement.routes import GroupDoubt
 from ..core.queued import Queued
-from ..core.retries.proofs import Reference
+from ..core.workers.job import Reference
 from ..core.workers.job import Job
 from ..protocol.messages import KernelFault
 from .processes.repeats import Repeat

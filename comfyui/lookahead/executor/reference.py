@@ -15,7 +15,7 @@ from ...prompts.plan import JobPlan
 from ..calls import first_steps, keys
 from ..core import events
 from ..core.queued import Outputs, Queued
-from ..core.retries.proofs import Reference
+from ..core.workers.job import Reference
 from ..core.state import State
 from ..core.workers import checks
 from ..driver.guard import logging_errors

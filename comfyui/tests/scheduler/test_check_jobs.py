@@ -16,7 +16,7 @@ from scripted import SECOND_GPU, Script, make_gpu, node_error
 from comfyui.checking import automatic, model_changes, rounding, status, verdict
 from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.gpus import Household
-from comfyui.lookahead.core.retries.proofs import Reference
+from comfyui.lookahead.core.workers.job import Reference
 from comfyui.lookahead.core.workers import checks
 from comfyui.lookahead.core.workers.job import Purpose
 from comfyui.lookahead.driver.effects import Effects

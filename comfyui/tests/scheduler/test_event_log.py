@@ -29,7 +29,7 @@ from comfyui.lookahead.core.placement.origins import StoredOrigins
 from comfyui.lookahead.core.queued import Held, Queued
 from comfyui.lookahead.core.records import File
 from comfyui.lookahead.core.retries.failures import Failure
-from comfyui.lookahead.core.retries.proofs import Reference
+from comfyui.lookahead.core.workers.job import Reference
 from comfyui.lookahead.core.timing.estimates import TOGETHER
 from comfyui.lookahead.driver import event_log
 from comfyui.lookahead.driver.processes.repeats import OwnResult, OwnResults

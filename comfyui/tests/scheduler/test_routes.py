@@ -22,7 +22,7 @@ from comfyui.lookahead.core.placement.origins import Origin, StoredOrigins
 from comfyui.lookahead.core.placement.routes import Cause, Engine
 from comfyui.lookahead.core.queued import Held
 from comfyui.lookahead.core.retries.failures import Failure
-from comfyui.lookahead.core.retries.proofs import Reference
+from comfyui.lookahead.core.workers.job import Reference
 from comfyui.lookahead.core.timing import forecast, route_times
 from comfyui.lookahead.core.timing.estimates import TOGETHER, Estimate, Estimates
 from comfyui.lookahead.core.timing.forecast import HERE

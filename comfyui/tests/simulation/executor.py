@@ -10,7 +10,7 @@ from comfyui.lookahead.core import actions, events
 from comfyui.lookahead.core.actions import Choice
 from comfyui.lookahead.core.placement.routes import Engine
 from comfyui.lookahead.core.queued import Held
-from comfyui.lookahead.core.retries.proofs import Reference
+from comfyui.lookahead.core.workers.job import Reference
 from comfyui.lookahead.core.timing.estimates import TOGETHER
 from comfyui.lookahead.core.timing.forecast import HERE, forecast_shared_speedup
 from comfyui.lookahead.view import route_view

@@ -10,17 +10,14 @@ start.
 
 from __future__ import annotations
 
-import dataclasses
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from ....prompts import graph
 from ....prompts.plan import Plan, WorkerKind
 from ....prompts.sockets import TENSOR_TYPES
 from ..gpus import GPU, Identity
 from ..options import Permissions
-
-if TYPE_CHECKING:
-    from ..queued import Queued
+from ..workers.job import Reference
 
 PLAN = Plan()  # The plan of the built-in prompt.
 
@@ -74,16 +71,6 @@ class Replacements(NamedTuple):
                 given = (each for each in value["inputs"].items() if each[0] not in links and "seed" not in each[0])
                 constants.append(graph.digest([value["class_type"], dict(given)]))
         return graph.digest([self.digest, worker.name, plan.version_key, sorted(constants)])
-
-
-@dataclasses.dataclass(eq=False)
-class Reference:
-    """A prompt that ComfyUI has computed itself, and that a check repeats."""
-
-    item: Queued
-    results: object  # Of its nodes. Only the driver reads them.
-    nodes: frozenset[str]  # A spot check compares these.
-    is_complete: bool  # It has all results, as a worker with other code needs them.
 
 
 class Proofs:

@@ -21,7 +21,7 @@ from ..placement import filters
 from ..queued import Queued, list_held
 from ..retries import backoffs, failures, proofs
 from ..retries.backoffs import Attempt, Scope
-from ..retries.proofs import Reference
+from ..workers.job import Reference
 from ..state import State
 from . import jobs
 from .job import Job, Phase, Purpose

@@ -16,7 +16,6 @@ from ..timing.pace import Pace
 
 if TYPE_CHECKING:
     from ..queued import Queued
-    from ..retries.proofs import Reference
 
 
 class Purpose(enum.Enum):
@@ -56,6 +55,16 @@ class Phase(enum.Enum):
     FINISHED_IN_PART = enum.auto()  # It has failed after all steps of at least one sampler.
     FAILED = enum.auto()
     CANCELLED = enum.auto()
+
+
+@dataclasses.dataclass(eq=False)
+class Reference:
+    """A prompt that ComfyUI has computed itself, and that a check repeats."""
+
+    item: Queued
+    results: object  # Of its nodes. Only the driver reads them.
+    nodes: frozenset[str]  # A spot check compares these.
+    is_complete: bool  # It has all results, as a worker with other code needs them.
 
 
 @dataclasses.dataclass(eq=False)
