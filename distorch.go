@@ -44,8 +44,8 @@ var GoldenCases embed.FS
 // GPL-3.0-or-later. The program carries their source and licence unchanged, as data, and never
 // runs them. The pattern [^t]* matches every Python package and leaves out tests.
 //
-//go:embed comfyui/*.py comfyui/*.safetensors comfyui/example_workflows comfyui/web
-//go:embed comfyui/[^t]*/*.py comfyui/lookahead/*/*.py comfyui/lookahead/*/*/*.py
-//go:embed comfyui/recording/operations.txt comfyui/lookahead/driver/planning/reviewed_packs.json comfyui/lookahead/protocol/guest_nodes.txt
+//go:embed comfyui/*.py comfyui/nodes/words.safetensors comfyui/example_workflows comfyui/web
+//go:embed comfyui/[^t]*/*.py comfyui/[^t]*/*/*.py
+//go:embed comfyui/split_model/recording/operations.txt comfyui/workers/planning/reviewed_packs.json comfyui/workers/protocol/guest_nodes.txt
 //go:embed comfyui/LICENSE comfyui/README.md comfyui/icon.png comfyui/pyproject.toml
 var NodePack embed.FS

@@ -3,17 +3,17 @@
 
 """distorch for ComfyUI: a MODEL whose forward runs on a cluster."""
 
-from . import boundary  # first, because other modules read ComfyUI's names while they are imported
+from .comfy_internals import boundary  # first, because other modules read ComfyUI's names while they are imported
 
 WEB_DIRECTORY = "./web"
 
 if boundary.is_on(boundary.Feature.PACK):
     from . import startup
-    from .node_classes.registry import NODE_CLASS_MAPPINGS, NODE_DISPLAY_NAME_MAPPINGS
+    from .nodes.registry import NODE_CLASS_MAPPINGS, NODE_DISPLAY_NAME_MAPPINGS
 
     startup.start()
 else:
-    from .ui import turned_off
+    from .sidebar import turned_off
 
     NODE_CLASS_MAPPINGS = {}
     NODE_DISPLAY_NAME_MAPPINGS = {}

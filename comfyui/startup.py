@@ -8,35 +8,47 @@ from __future__ import annotations
 import threading
 from typing import Any
 
-from . import cluster, page
-from .checking import exclusions, store, workflow_results
-from .checking import installation as checks
-from .checking import state as checking_state
-from .deferred import loops
-from .deferred import state as deferred_state
-from .endpoint import machine, offered_files, outage, remote_files, revisions
-from .endpoint import state as endpoint_state
+from .checks import exclusions, store, workflow_results
+from .checks import installation as checks
+from .checks import state as checks_state
+from .cluster import cluster
+from .cluster.endpoint import machine, offered_files, outage, remote_files, revisions
+from .cluster.endpoint import state as endpoint_state
+from .comfy_internals.host import (
+    borrowing,
+    console,
+    entries,
+    heap,
+    input_copies,
+    interrupt,
+    removal,
+    running_prompt,
+    stale,
+    versions,
+)
+from .comfy_internals.host import state as host_state
+from .executor import installation
+from .executor import state as executor_state
 from .farm import routes as farm_routes
-from .forwards import replicas
-from .forwards import state as forwards_state
-from .host import borrowing, console, entries, heap, input_copies, interrupt, removal, running_prompt, stale, versions
-from .host import state as host_state
-from .lookahead import installation
-from .lookahead import state as lookahead_state
 from .lru import LRU
-from .models import cfg_split, mmproj
-from .models import state as models_state
-from .node_classes import quality_timer
-from .node_classes import state as node_classes_state
-from .recording import ahead, api, blobs, dirty_flags, guards, overrides, reading, reuse, snapshots
-from .recording import state as recording_state
-from .sampling import known_code
-from .sampling import state as sampling_state
+from .nodes import quality_timer
+from .nodes import state as nodes_state
 from .setup import demo_weights, local_proxy, owner_codes, terminal
 from .setup import routes as setup_routes
 from .setup import state as setup_state
-from .weights import module_copies, weight_guard
-from .weights import state as weights_state
+from .sidebar import page
+from .split_model.deferred import loops
+from .split_model.deferred import state as deferred_state
+from .split_model.forwards import replicas
+from .split_model.forwards import state as forwards_state
+from .split_model.models import cfg_split, mmproj
+from .split_model.models import state as models_state
+from .split_model.recording import ahead, api, blobs, dirty_flags, guards, overrides, reading, reuse, snapshots
+from .split_model.recording import state as recording_state
+from .split_model.sampling import known_code
+from .split_model.sampling import state as sampling_state
+from .split_model.weights import module_copies, weight_guard
+from .split_model.weights import state as weights_state
 
 
 def start() -> None:
@@ -50,8 +62,8 @@ def start() -> None:
     interrupt.install()
     page.serve(server)
     farm_routes.serve(server)
-    setup_routes.install(server, lambda: lookahead_state.installation.describe()["readiness"])
-    lookahead_state.installation.install(server, checks.create_hooks)
+    setup_routes.install(server, lambda: executor_state.installation.describe()["readiness"])
+    executor_state.installation.install(server, checks.create_hooks)
     heap.freeze_startup_objects()
 
 
@@ -89,15 +101,15 @@ def _create_state(server: Any) -> None:
     models_state.towers = mmproj.TowerFinder()
     weights_state.weight_guard_lock = threading.Lock()
 
-    node_classes_state.loader_generations = stale.Generations(lambda forms: forms.refused or forms.watch.changes())
-    node_classes_state.read_demo_weights = demo_weights.read
-    node_classes_state.sampling_times = quality_timer.SamplingTimes()
-    node_classes_state.upload_generations = stale.Generations(weight_guard.WeightGuard.has_refused)
+    nodes_state.loader_generations = stale.Generations(lambda forms: forms.refused or forms.watch.changes())
+    nodes_state.read_demo_weights = demo_weights.read
+    nodes_state.sampling_times = quality_timer.SamplingTimes()
+    nodes_state.upload_generations = stale.Generations(weight_guard.WeightGuard.has_refused)
 
     setup_state.owner_codes = owner_codes.OwnerCodes(terminal.print_secret)
     setup_state.proxy_detector = local_proxy.Detector()
 
     endpoint_state.list_excluded_gpus = exclusions.Exclusions().list_gpus
-    checking_state.results = workflow_results.Results(server)
-    checking_state.stores = store.Stores()
-    lookahead_state.installation = installation.Installation()
+    checks_state.results = workflow_results.Results(server)
+    checks_state.stores = store.Stores()
+    executor_state.installation = installation.Installation()

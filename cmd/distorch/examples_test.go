@@ -217,8 +217,8 @@ func writeExampleFiles(t *testing.T, home, line string) {
 		"offload.csv":           "placement/forecast/testdata/distorch-published-flux-q8.csv",
 		"new.png":               "comfyui/icon.png",
 		"old.png":               "comfyui/icon.png",
-		"a.latent":              "comfyui/words.safetensors",
-		"b.latent":              "comfyui/words.safetensors",
+		"a.latent":              "comfyui/nodes/words.safetensors",
+		"b.latent":              "comfyui/nodes/words.safetensors",
 		"home.yaml":             "examples/clusters/home-two-pcs-10gbe.yaml",
 	} {
 		if strings.Contains(line, name) { // a copy, because symbolic links need a privilege on Windows

@@ -6,5 +6,5 @@
 lookahead has a worker repeat one of ComfyUI's prompts, and automatic judges the results.
 verdict and model_changes decide what a difference means. store owns the outcomes, and status shows them.
 built_in records the check that each child and guest makes by itself.
-This package builds on lookahead, which knows it only through the interfaces of installation.py.
+This package builds on executor, which knows it only through the interfaces of installation.py.
 """

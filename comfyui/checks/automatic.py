@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Judges a worker's repeat of a prompt, and stores the outcome. lookahead's core chooses the moment of that check."""
+"""Judges a worker's repeat of a prompt, and stores the outcome. The scheduler chooses the moment of that check."""
 
 from __future__ import annotations
 
@@ -11,21 +11,20 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
 
-from ..lookahead.calls import results as call_results
-from ..lookahead.calls.first_steps import Forward
-from ..lookahead.core.gpus import GPU, Household, Identity
-from ..lookahead.core.placement import pins
-from ..lookahead.core.queued import Queued
-from ..lookahead.core.retries.proofs import omit_numbers
-from ..lookahead.core.workers.job import Reference
-from ..lookahead.core.workers.job import Job
-from ..lookahead.driver.planning import files
-from ..lookahead.driver.processes import repeats
-from ..lookahead.driver.processes.repeats import OwnResult, Repeat
-from ..lookahead.outputs import replaced_code, results
-from ..lookahead.protocol.messages import KernelFault
 from ..lru import LRU
+from ..node_outputs.calls import results as call_results
+from ..node_outputs.calls.first_steps import Forward
+from ..node_outputs.outputs import replaced_code, results
 from ..prompts import graph
+from ..scheduler.gpus import GPU, Household, Identity
+from ..scheduler.placement import pins
+from ..scheduler.queued import Queued
+from ..scheduler.retries.proofs import omit_numbers
+from ..scheduler.workers.job import Job, Reference
+from ..workers.planning import files
+from ..workers.processes import repeats
+from ..workers.processes.repeats import OwnResult, Repeat
+from ..workers.protocol.messages import KernelFault
 from . import model_changes, rounding, status, verdict
 from .built_in import BuiltInChecks
 from .group import GroupChecker
@@ -61,7 +60,7 @@ class Finding(NamedTuple):
 
 
 class Checker:
-    """Implements lookahead's interface Checks. Its fields are replaced instead of changed, unless they have a lock."""
+    """Implements the interface Checks. Its fields are replaced instead of changed, unless they have a lock."""
 
     def __init__(self) -> None:
         self.group = GroupChecker()

@@ -3,7 +3,7 @@
 
 """Records the outcomes of the built-in check, and finds the images that a faulty GPU may have spoiled.
 
-A child or a guest makes that check in lookahead/child/kernel_check.py.
+A child or a guest makes that check in workers/child/kernel_check.py.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ import time
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from ..host import running_prompt
-from ..lookahead.core.gpus import GPU
-from ..lookahead.protocol.messages import KernelFault
+from ..comfy_internals.host import running_prompt
+from ..scheduler.gpus import GPU
+from ..workers.protocol.messages import KernelFault
 from . import status
 from .store import Outcome, open_store
 

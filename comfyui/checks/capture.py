@@ -14,14 +14,14 @@ from typing import Any
 
 from comfy.patcher_extension import WrappersMP
 
-from ..host import values
-from ..lookahead.calls import model_setup
-from ..lookahead.calls.first_steps import MAX_LATENT_BYTES
-from ..lookahead.core.queued import Inputs, Outputs, Queued
-from ..lookahead.executor.running import RunningPrompt
-from ..lookahead.protocol import payload
+from ..comfy_internals.host import values
+from ..executor.running import RunningPrompt
+from ..node_outputs.calls import model_setup
+from ..node_outputs.calls.first_steps import MAX_LATENT_BYTES
 from ..prompts import graph
 from ..prompts.plan import INPUT_NODE, NO_JOB, Mode, NodeClass
+from ..scheduler.queued import Inputs, Outputs, Queued
+from ..workers.protocol import payload
 from . import model_changes, verdict
 from .automatic import Checker
 from .references import Forward, Reference, describe_setup, list_model_links, pack_condition

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from ..lookahead.driver.hardware import gpus
+from ..workers.hardware import gpus
 from .store import Outcome, open_store
 
 

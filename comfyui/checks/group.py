@@ -17,12 +17,12 @@ from typing import Any, NamedTuple
 import nodes
 
 from ..gain import timing
-from ..lookahead.core.gpus import Household, Identity
-from ..lookahead.core.placement.routes import GroupDoubt
-from ..lookahead.core.queued import Queued
-from ..lookahead.driver.planning.version_keys import read_input_types
-from ..lookahead.protocol import payload
 from ..prompts import graph
+from ..scheduler.gpus import Household, Identity
+from ..scheduler.placement.routes import GroupDoubt
+from ..scheduler.queued import Queued
+from ..workers.planning.version_keys import read_input_types
+from ..workers.protocol import payload
 from . import references, rounding, verdict
 from .references import ModelFile, Reference, describe_setup, identify_file, list_model_links
 from .store import Outcome, open_store

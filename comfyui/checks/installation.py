@@ -8,15 +8,15 @@ from __future__ import annotations
 import functools
 from typing import TYPE_CHECKING, Any
 
-from . import state as checking_state
+from . import state as checks_state
 
 if TYPE_CHECKING:
-    from ..lookahead.executor.hooks import Hooks
+    from ..executor.hooks import Hooks
 
 
 def create_hooks(server: Any) -> Hooks:
-    from ..lookahead.driver.dispatcher import Dispatcher
-    from ..lookahead.executor.hooks import Hooks
+    from ..executor.driver.dispatcher import Dispatcher
+    from ..executor.hooks import Hooks
     from . import status, workflow_routes
     from .automatic import Checker
     from .capture import Observer
@@ -33,4 +33,4 @@ def create_hooks(server: Any) -> Hooks:
     status.serve(server, act)
     workflow_routes.serve(server, dispatcher)
     observer = Observer(checker, lambda name: dispatcher.find_catalog().classify(name))
-    return Hooks(server, dispatcher, observer, functools.partial(CheckTurn, checking_state.results.publish))
+    return Hooks(server, dispatcher, observer, functools.partial(CheckTurn, checks_state.results.publish))

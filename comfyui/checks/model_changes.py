@@ -13,11 +13,11 @@ from typing import Any, NamedTuple
 import comfy.samplers
 import torch
 
-from ..host import file_stamps, speed
-from ..lookahead.core.queued import Inputs, Outputs
-from ..lookahead.driver.planning import files
+from ..comfy_internals.host import file_stamps, speed
 from ..prompts.plan import NodeClass
-from ..sampling import known_code
+from ..scheduler.queued import Inputs, Outputs
+from ..split_model.sampling import known_code
+from ..workers.planning import files
 from .rounding import Arithmetic
 
 MIN_UNQUANTISED_BYTES = 1.5  # for each weight, on average

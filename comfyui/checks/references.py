@@ -13,10 +13,10 @@ import comfy.samplers
 import torch
 from comfy.patcher_extension import WrappersMP
 
-from ..lookahead.calls import model_setup
-from ..lookahead.core.queued import Queued
-from ..lookahead.driver.planning import files
+from ..node_outputs.calls import model_setup
 from ..prompts import graph
+from ..scheduler.queued import Queued
+from ..workers.planning import files
 from . import verdict
 from .rounding import Arithmetic
 

@@ -22,20 +22,21 @@ from typing import Any
 
 import torch
 
-from .. import boundary, connection
-from ..cluster import list_named
-from ..endpoint import agent_errors
-from ..endpoint import state as endpoint_state
+from ..cluster import connection
+from ..cluster.cluster import list_named
+from ..cluster.endpoint import agent_errors
+from ..cluster.endpoint import state as endpoint_state
+from ..comfy_internals import boundary
+from ..comfy_internals.host import user_settings
+from ..comfy_internals.host.running_prompt import CHILD_VARIABLE
 from ..errors import ClusterError
-from ..host import user_settings
-from ..host.running_prompt import CHILD_VARIABLE
-from ..lookahead import state as lookahead_state
-from ..lookahead.core.actions import Topic
-from ..lookahead.core.retries import failures
-from ..lookahead.driver.event_log import Segment
+from ..executor import state as executor_state
+from ..executor.driver.event_log import Segment
+from ..scheduler.actions import Topic
+from ..scheduler.retries import failures
 from ..setup.route_table import add_route
 from . import report_events, report_history, report_route, store
-from . import state as checking_state
+from . import state as checks_state
 from .report_redaction import redact
 
 MAX_ERRORS = 40
@@ -102,7 +103,7 @@ def serve(server: Any) -> None:
         return
     from aiohttp import web
 
-    reporter = Reporter(server.prompt_queue, checking_state.results.ended)
+    reporter = Reporter(server.prompt_queue, checks_state.results.ended)
     logging.getLogger("distorch").addHandler(reporter)
 
     async def read_report(_: Any) -> Any:
@@ -157,12 +158,12 @@ def _describe_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _describe_lookahead(clean: Callable[..., str], prompts: list[dict[str, Any]]) -> dict[str, Any]:
-    status = lookahead_state.installation.describe()
+    status = executor_state.installation.describe()
     content = {"readiness": {**status["readiness"], "text": clean(status["readiness"]["text"])}}
     content["readiness"]["pcs"] = [_pick(pc, "name", "state") for pc in status["readiness"]["pcs"]]
     if upcoming := (status.get("route") or {}).get("next"):
         content["route"] = report_route.describe_next(upcoming, prompts, clean)
-    if (hooks := lookahead_state.installation.hooks) is None:
+    if (hooks := executor_state.installation.hooks) is None:
         return content
     now, records, entries = hooks.dispatcher.read_history()
     offset = time.time() - now

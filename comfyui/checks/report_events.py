@@ -27,17 +27,17 @@ import string
 from collections.abc import Iterable
 from typing import Any
 
-from ..lookahead.core.gpus import Household
-from ..lookahead.core.placement.origins import DIGEST_CHARACTERS
-from ..lookahead.core.timing.estimates import TOGETHER
-from ..lookahead.driver import snapshots
-from ..lookahead.driver.event_log import Segment
-from ..lookahead.driver.snapshots import Copy, Later, Shape, Shared
+from ..executor.driver import snapshots
+from ..executor.driver.event_log import Segment
+from ..executor.driver.snapshots import Copy, Later, Shape, Shared
 from ..prompts import graph
+from ..scheduler.gpus import Household
+from ..scheduler.placement.origins import DIGEST_CHARACTERS
+from ..scheduler.timing.estimates import TOGETHER
 from .report_redaction import WORD
 
 PACK = pathlib.Path(__file__).parents[1]
-SOURCES = ("lookahead/core/**/*.py", "lookahead/reasons.py", "lookahead/driver/snapshots.py", "prompts/*.py")
+SOURCES = ("scheduler/**/*.py", "executor/driver/snapshots.py", "prompts/*.py")
 MAX_NAME_SPACES = 1  # A text with more spaces is free text, unless all of its words are public.
 MAX_DIGITS = 6
 # A GPU's UUID identifies its owner, and so may an address.

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from ..lookahead.core.records import Record
-from ..lookahead.core.retries import failures
+from ..scheduler.records import Record
+from ..scheduler.retries import failures
 
 Clean = Callable[..., str]  # report_redaction.redact, with the secrets
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from ..lookahead.core import options
+from ..scheduler import options
 from .report_history import Clean, clean_reason
 
 NAMED_CHOICES = (options.AUTOMATIC, options.THIS_GPU, options.ALL_TOGETHER)

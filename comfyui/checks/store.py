@@ -15,9 +15,9 @@ from typing import Any, Literal
 
 import folder_paths
 
-from ..host.json_file import JsonFile
-from ..lookahead.core.gpus import GPU, Identity
-from . import state as checking_state
+from ..comfy_internals.host.json_file import JsonFile
+from ..scheduler.gpus import GPU, Identity
+from . import state as checks_state
 
 FILE = "distorch-checks.json"  # in ComfyUI's user directory
 MAX_OUTCOMES = 256
@@ -179,7 +179,7 @@ def _parse(entry: Mapping[str, Any]) -> Outcome:
 
 def open_store() -> Store:
     """Returns the store in ComfyUI's user directory."""
-    return checking_state.stores.open(os.path.join(folder_paths.get_user_directory(), FILE))
+    return checks_state.stores.open(os.path.join(folder_paths.get_user_directory(), FILE))
 
 
 class Stores:

@@ -8,8 +8,8 @@ from __future__ import annotations
 from typing import Any
 
 from ..errors import ClusterError
-from ..lookahead.driver.job_data.preparation import JobData
-from ..lookahead.protocol.messages import name_outputs
+from ..workers.job_data.preparation import JobData
+from ..workers.protocol.messages import name_outputs
 from .workflow_measures import Times
 from .workflow_plan import Repetition
 

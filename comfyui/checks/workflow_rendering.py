@@ -10,13 +10,13 @@ from collections.abc import Callable
 from typing import Any
 
 from ..errors import ClusterError
-from ..forwards import outcome
+from ..executor import local
+from ..executor.local import Call, Evaluator
 from ..gain.steps import StepTimer
-from ..lookahead.core.queued import Inputs, Outputs
-from ..lookahead.executor import local
-from ..lookahead.executor.local import Call, Evaluator
-from ..node_classes import quality_timer
+from ..nodes import quality_timer
 from ..prompts import graph
+from ..scheduler.queued import Inputs, Outputs
+from ..split_model.forwards import outcome
 from .workflow_measures import Times
 from .workflow_plan import Repetition
 

@@ -13,16 +13,16 @@ import execution
 from aiohttp import web
 
 from ..errors import ClusterError
-from ..lookahead.driver import settings
-from ..lookahead.driver.dispatcher import Dispatcher
+from ..executor.driver.dispatcher import Dispatcher
 from ..setup.route_table import add_route
-from . import state as checking_state
+from ..workers import settings
+from . import state as checks_state
 from .workflow_turn import plan_check, read_other_gpus
 
 
 def serve(server: Any, dispatcher: Dispatcher) -> None:
     async def read_latest(_: web.Request) -> web.Response:
-        return web.json_response(checking_state.results.latest)
+        return web.json_response(checks_state.results.latest)
 
     add_route(server, "GET /distorch/workflow-check", read_latest)
     add_route(server, "POST /distorch/workflow-check/plan", functools.partial(_plan, dispatcher))

@@ -15,22 +15,22 @@ from typing import Any, NamedTuple
 import comfy.model_management
 import execution
 
-from ..endpoint import state as endpoint_state
+from ..cluster.endpoint import state as endpoint_state
 from ..errors import ClusterError
-from ..lookahead.core import events, queued
-from ..lookahead.core.gpus import GPU, Household
-from ..lookahead.core.options import Imports
-from ..lookahead.core.placement import routes
-from ..lookahead.core.queued import Inputs, Outputs
-from ..lookahead.core.timing.forecast import forecast_shared_speedup
-from ..lookahead.driver import settings
-from ..lookahead.driver.dispatcher import Dispatcher
-from ..lookahead.driver.planning import catalog, files
-from ..lookahead.executor.local import Call, Evaluator, Unavailable, run_now
-from ..lookahead.executor.turn import Turn
-from ..node_classes import loaders, quality_report
+from ..executor.driver.dispatcher import Dispatcher
+from ..executor.local import Call, Evaluator, Unavailable, run_now
+from ..executor.turn import Turn
+from ..nodes import loaders, quality_report
 from ..prompts import graph
 from ..prompts.plan import Mode
+from ..scheduler import events, queued
+from ..scheduler.gpus import GPU, Household
+from ..scheduler.options import Imports
+from ..scheduler.placement import routes
+from ..scheduler.queued import Inputs, Outputs
+from ..scheduler.timing.forecast import forecast_shared_speedup
+from ..workers import settings
+from ..workers.planning import catalog, files
 from . import references, store, workflow_direct
 from . import workflow_measures as measures
 from .workflow_plan import Repetition, choose_repetition

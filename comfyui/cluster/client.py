@@ -29,8 +29,8 @@ from concurrent.futures import ThreadPoolExecutor
 from . import discovery
 from .endpoint import faults
 from .connection import MANAGED_SOURCE, Connection
-from .errors import NEW_LINE, SEE_TAB, Cancelled, ClusterError, OtherVersion, Unreachable
-from .host import terminal_advice
+from ..errors import NEW_LINE, SEE_TAB, Cancelled, ClusterError, OtherVersion, Unreachable
+from ..comfy_internals.host import terminal_advice
 
 SERVER_NAME = "coordinator.distorch"
 CONNECT_SECONDS = 5.0

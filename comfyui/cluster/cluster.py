@@ -20,7 +20,7 @@ from . import connection
 from .endpoint import state as endpoint_state
 from .endpoint import causal_loading, coded_state, exclusion, precision
 from .client import PATIENCE_SECONDS, Call, Client
-from .errors import ClusterError
+from ..errors import ClusterError
 
 FRESH_SECONDS = 10.0
 BUSY_SECONDS = 0.25  # between requests for a deployment that another run is using

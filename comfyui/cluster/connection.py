@@ -25,9 +25,9 @@ from dataclasses import dataclass
 import folder_paths
 
 from .endpoint import confirmed_line
-from .host import private_file, text_file, user_settings
-from .errors import NEW_LINE, SEE_TAB, ClusterError, Unreachable
-from .host import bundle
+from ..comfy_internals.host import private_file, text_file, user_settings
+from ..errors import NEW_LINE, SEE_TAB, ClusterError, Unreachable
+from ..comfy_internals.host import bundle
 
 PREFIX = "distorch1."
 JOIN = "distorch-join-1."  # begins the other kind of token, which machines take

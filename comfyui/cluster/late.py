@@ -14,8 +14,8 @@ import urllib.parse
 
 from .cluster import describe_wait
 from .endpoint import state as endpoint_state
-from .errors import ClusterError, Unreachable
-from .host import running_prompt
+from ..errors import ClusterError, Unreachable
+from ..comfy_internals.host import running_prompt
 
 log = logging.getLogger(__name__)
 

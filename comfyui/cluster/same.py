@@ -20,7 +20,7 @@ import zipfile
 
 import folder_paths
 
-from .errors import ClusterError, NeedsLocalModel
+from ..errors import ClusterError, NeedsLocalModel
 
 LABEL = b"distorch quick id 1"
 PREFIX = 64 << 10  # bytes of each tensor

@@ -21,9 +21,9 @@ import comfy.model_management
 
 from .endpoint import exclusion
 from .endpoint import state as endpoint_state
-from .host import state as host_state
-from .host import borrowing
-from .errors import ClusterError
+from ..comfy_internals.host import state as host_state
+from ..comfy_internals.host import borrowing
+from ..errors import ClusterError
 
 log = logging.getLogger("distorch")
 

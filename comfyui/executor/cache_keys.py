@@ -13,7 +13,7 @@ import execution
 from comfy_execution.caching import CacheKeySetInputSignature
 from comfy_execution.graph import DynamicPrompt
 
-from ...prompts.graph import Rewritten
+from ..prompts.graph import Rewritten
 
 
 def install(choose_key: Callable[[str, Any], Any]) -> None:

@@ -14,9 +14,9 @@ import dataclasses
 from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
-from ...prompts import graph
-from ...prompts.plan import NO_JOB, Plan
-from ..driver.planning import files, offers
+from ..prompts import graph
+from ..prompts.plan import NO_JOB, Plan
+from ..workers.planning import files, offers
 
 
 @dataclasses.dataclass(frozen=True)

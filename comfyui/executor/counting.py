@@ -18,14 +18,14 @@ from typing import Any
 
 from comfy.patcher_extension import WrappersMP
 
-from ...deferred import batches
-from ...host import provenance
-from ...recording.overrides import override
-from ...sampling import batching, rows
-from ..core import events
-from ..core.placement import situations
-from ..core.queued import Queued
-from ..driver.dispatcher import Dispatcher
+from ..comfy_internals.host import provenance
+from ..scheduler import events
+from ..scheduler.placement import situations
+from ..scheduler.queued import Queued
+from ..split_model.deferred import batches
+from ..split_model.recording.overrides import override
+from ..split_model.sampling import batching, rows
+from .driver.dispatcher import Dispatcher
 
 log = logging.getLogger("distorch")
 

@@ -12,13 +12,13 @@ from collections.abc import Callable, Collection, Mapping
 import comfy.model_management
 import execution
 
-from ...prompts import graph
-from ..core import actions, events
-from ..core.queued import Held, Inputs, Outputs, Queued
-from ..core.state import State
-from ..driver.dispatcher import Dispatcher
-from ..driver.planning import files
+from ..prompts import graph
+from ..scheduler import actions, events
+from ..scheduler.queued import Held, Inputs, Outputs, Queued
+from ..scheduler.state import State
+from ..workers.planning import files
 from . import local
+from .driver.dispatcher import Dispatcher
 from .local import Evaluator, Unavailable
 
 log = logging.getLogger("distorch")

@@ -9,10 +9,10 @@ import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from ...prompts import graph
-from ..driver.guard import logging_errors
-from . import user_prompt
-from .adapter import Execution
+from ..node_outputs import user_prompt
+from ..prompts import graph
+from ..workers.running.adapter import Execution
+from ..workers.running.guard import logging_errors
 from .cache_sources import PromptSources
 from .turn import Turn
 

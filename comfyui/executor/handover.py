@@ -18,11 +18,11 @@ from typing import Any
 import comfy.model_management
 import comfy.model_patcher
 
-from ...host import state as host_state
-from ...prompts import graph
-from ...prompts.plan import find_cluster_node
-from ..core.actions import Placement
-from ..driver.hardware import claims
+from ..comfy_internals.host import state as host_state
+from ..prompts import graph
+from ..prompts.plan import find_cluster_node
+from ..scheduler.actions import Placement
+from ..workers.hardware import claims
 
 MAX_ATTEMPTS = 3  # A failed handover is repeated by later prompts, which do not wait for it.
 MAX_OUTPUT_DEPTH = 8  # A conditioning holds the weights of its ControlNet at depth 6.

@@ -16,26 +16,28 @@ from typing import Any, Protocol
 import comfy.model_management
 import execution
 
-from ... import late
-from ...endpoint import state as endpoint_state
-from ...gain.queues import Queues
-from ...prompts import graph
-from ...prompts.plan import Mode
-from ..calls import interception
-from ..calls.keys import Keys
-from ..core import actions, events, queued
-from ..core.gpus import find_node
-from ..core.placement.routes import Route
-from ..core.queued import Inputs, Outputs, Queued
-from ..core.timing.estimates import TOGETHER
-from ..driver.dispatcher import Dispatcher
-from ..driver.guard import logging_errors
-from ..driver.planning import files, offers
-from ..driver.planning.plans import Entry
-from ..outputs.tracer import IS_ANNOUNCED, Tracer
-from . import adapter, cache_keys, missing_files, omitted_files, output_adoption, prompt_record, user_prompt
-from .adapter import Execution
+from ..cluster import late
+from ..cluster.endpoint import state as endpoint_state
+from ..gain.queues import Queues
+from ..node_outputs import user_prompt
+from ..node_outputs.calls import interception
+from ..node_outputs.calls.keys import Keys
+from ..node_outputs.outputs.tracer import IS_ANNOUNCED, Tracer
+from ..prompts import graph
+from ..prompts.plan import Mode
+from ..scheduler import actions, events, queued
+from ..scheduler.gpus import find_node
+from ..scheduler.placement.routes import Route
+from ..scheduler.queued import Inputs, Outputs, Queued
+from ..scheduler.timing.estimates import TOGETHER
+from ..workers.planning import files, offers
+from ..workers.planning.plans import Entry
+from ..workers.running import adapter
+from ..workers.running.adapter import Execution
+from ..workers.running.guard import logging_errors
+from . import cache_keys, missing_files, omitted_files, output_adoption, prompt_record
 from .cache_sources import CacheSources, Helper, OfferedFile, OtherRoute, Source, list_computations
+from .driver.dispatcher import Dispatcher
 from .followed_prompt import FollowedPrompt
 from .handover import Handover
 from .loaded_files import LoadedFiles, identify_instance

@@ -12,17 +12,17 @@ import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from .. import boundary
-from ..endpoint import state as endpoint_state
-from ..host import private_file, user_settings, versions
-from ..host.running_prompt import CHILD_VARIABLE
+from ..cluster.endpoint import state as endpoint_state
+from ..comfy_internals import boundary
+from ..comfy_internals.host import private_file, user_settings, versions
+from ..comfy_internals.host.running_prompt import CHILD_VARIABLE
+from ..scheduler.view import health
 from ..sentences import capitalise
 from ..setup import marker
-from .driver.guard import logging_errors
-from .view import health
+from ..workers.running.guard import logging_errors
 
 if TYPE_CHECKING:
-    from .executor.hooks import Hooks
+    from .hooks import Hooks
 
 log = logging.getLogger("distorch")
 
@@ -50,8 +50,8 @@ class Installation:
             self._refuse_guests()
             return
         try:
-            from .driver import routes
-            from .driver.planning import menus, origins, remote_loras
+            from ..workers.planning import origins
+            from .driver import menus, remote_loras, routes
 
             hooks = create_hooks(server)
             remote_loras.install()
@@ -104,6 +104,6 @@ class Installation:
             return f"{capitalise(notice)}."
         if self.hooks is None:
             return f"{self.note}." if self.note else "This process has no queue."
-        from .driver import settings
+        from ..workers import settings
 
         return "" if settings.has_cache() else NO_CACHE

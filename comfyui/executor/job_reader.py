@@ -13,15 +13,15 @@ from collections.abc import Callable, Iterator
 import comfy.model_management
 import comfy.utils
 
-from ... import late
-from ...endpoint import state as endpoint_state
-from ...forwards.outcome import Outcome
-from ..calls import previews
-from ..core import events
-from ..core.actions import Choice
-from ..core.workers.job import Job
-from ..driver.dispatcher import Dispatcher
-from ..driver.job_data.node_results import JobNode, NodeResults
+from ..cluster import late
+from ..cluster.endpoint import state as endpoint_state
+from ..scheduler import events
+from ..scheduler.actions import Choice
+from ..scheduler.workers.job import Job
+from ..split_model.forwards.outcome import Outcome
+from ..workers.job_data.node_results import JobNode, NodeResults
+from ..workers.protocol import previews
+from .driver.dispatcher import Dispatcher
 
 log = logging.getLogger("distorch")
 

@@ -14,12 +14,12 @@ import os
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
-from ... import same
-from ...endpoint import state as endpoint_state
-from ...host import file_stamps
-from ...prompts import graph
-from ..driver.planning import files, offers
-from ..driver.planning.files import Reference, Stamps
+from ..cluster import same
+from ..cluster.endpoint import state as endpoint_state
+from ..comfy_internals.host import file_stamps
+from ..prompts import graph
+from ..workers.planning import files, offers
+from ..workers.planning.files import Reference, Stamps
 
 
 class Changes(NamedTuple):

@@ -20,11 +20,11 @@ import nodes
 import torch
 from comfy_execution.graph import DynamicPrompt, get_input_info
 
-from ...host import values
-from ...prompts import graph
-from ..core.queued import Held, Inputs, Outputs
-from ..driver.hardware import memory
-from ..driver.planning import catalog, files
+from ..comfy_internals.host import values
+from ..prompts import graph
+from ..scheduler.queued import Held, Inputs, Outputs
+from ..workers.hardware import memory
+from ..workers.planning import catalog, files
 
 # The prompt id of a node that runs outside its turn. Other packs must not add it to the running prompt's metadata.
 NO_PROMPT = None

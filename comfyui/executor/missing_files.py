@@ -10,10 +10,10 @@ from typing import Any
 
 import nodes
 
-from ...endpoint import state as endpoint_state
-from ...prompts import graph, moves
-from ...prompts.plan import Mode, find_cluster_node
-from ..core.queued import Inputs
+from ..cluster.endpoint import state as endpoint_state
+from ..prompts import graph, moves
+from ..prompts.plan import Mode, find_cluster_node
+from ..scheduler.queued import Inputs
 from .running import RunningPrompt
 
 NOT_PLANNED = "this ComfyUI replaces no loaders, and the distorch tab shows why"

@@ -14,13 +14,14 @@ from typing import Any
 
 import nodes
 
-from ...cluster import FILE_EXTENSIONS
-from ...endpoint import state as endpoint_state
-from ...host import values
-from ...prompts import graph, moves
-from ..core.queued import Inputs
-from ..driver.planning import catalog, files, menu_folders, offers
-from ..driver.planning.files import Reference
+from ..cluster.cluster import FILE_EXTENSIONS
+from ..cluster.endpoint import state as endpoint_state
+from ..comfy_internals.host import values
+from ..prompts import graph, moves
+from ..scheduler.queued import Inputs
+from ..workers.planning import catalog, files, offers
+from ..workers.planning.files import Reference
+from .driver import menu_folders
 
 OWN_PREFIX = "Distorch"  # These node classes read the cluster's files.
 MODEL_TYPES = ("MODEL", "CLIP")

@@ -10,21 +10,20 @@ import logging
 import os
 from typing import Any
 
-from ... import late
-from ...forwards import call_cache
-from ...host import file_stamps
-from ...prompts import graph
-from ..calls import previews
-from ..calls.description import NoKey
-from ..core import events
-from ..core.actions import Placement
-from ..core.queued import Inputs, Outputs
-from ..driver.dispatcher import Dispatcher
-from ..driver.job_data.preparation import JobData
-from ..driver.planning import files
-from ..outputs import absent, description, lineage, pack_files, replaced_code, results, shown, tracer
-from ..variables import labels, model_caches, usage
+from ..cluster import late
+from ..comfy_internals.host import call_cache, file_stamps
+from ..node_outputs.calls.description import NoKey
+from ..node_outputs.outputs import absent, description, lineage, pack_files, replaced_code, results, shown, tracer
+from ..node_outputs.variables import labels, model_caches, usage
+from ..prompts import graph
+from ..scheduler import events
+from ..scheduler.actions import Placement
+from ..scheduler.queued import Inputs, Outputs
+from ..workers.job_data.preparation import JobData
+from ..workers.planning import files
+from ..workers.protocol import previews
 from . import local
+from .driver.dispatcher import Dispatcher
 from .job_reader import Difference, JobReader, Miss
 from .local import Call
 

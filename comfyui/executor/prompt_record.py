@@ -10,13 +10,13 @@ import time
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from ... import late
-from ...gain import wording
-from ..core import events, queued, recording
-from ..core.records import File, Sampling
-from ..driver.dispatcher import Dispatcher
-from ..view import route_view
-from .adapter import Execution
+from ..cluster import late
+from ..gain import wording
+from ..scheduler import events, queued, recording
+from ..scheduler.records import File, Sampling
+from ..scheduler.view import route_view
+from ..workers.running.adapter import Execution
+from .driver.dispatcher import Dispatcher
 from .running import RunningPrompt
 
 

@@ -8,24 +8,24 @@ from __future__ import annotations
 from collections.abc import Callable, Set
 from typing import TYPE_CHECKING, Any
 
-from ...forwards.call_cache import Call
-from ...host import values
-from ...prompts import graph
-from ...prompts.plan import JobPlan
-from ..calls import first_steps, keys
-from ..core import events
-from ..core.queued import Outputs, Queued
-from ..core.workers.job import Reference
-from ..core.state import State
-from ..core.workers import checks
-from ..driver.guard import logging_errors
-from ..driver.job_data import answers
-from ..driver.planning import files
-from ..driver.processes import repeats
-from ..driver.processes.repeats import OwnResult
+from ..comfy_internals.host import values
+from ..comfy_internals.host.call_cache import Call
+from ..node_outputs.calls import first_steps, keys
+from ..prompts import graph
+from ..prompts.plan import JobPlan
+from ..scheduler import events
+from ..scheduler.queued import Outputs, Queued
+from ..scheduler.state import State
+from ..scheduler.workers import checks
+from ..scheduler.workers.job import Reference
+from ..workers.job_data import answers
+from ..workers.planning import files
+from ..workers.processes import repeats
+from ..workers.processes.repeats import OwnResult
+from ..workers.running.guard import logging_errors
 
 if TYPE_CHECKING:
-    from ..driver.dispatcher import Dispatcher
+    from .driver.dispatcher import Dispatcher
 
 MAX_SPOT_CHECK_BYTES = 256 << 20  # Of a reference. A complete one may be as large as the results of a job.
 # A spot check compares these besides the samplers. Other nodes may turn rounding into any difference.

@@ -19,13 +19,13 @@ import comfy.model_management
 import execution
 import nodes
 
-from ...endpoint import faults
-from ...prompts import graph
-from ...prompts.plan import Plan
-from ..core.placement.routes import Route
-from ..core.queued import Inputs, Queued
-from ..driver.guard import logging_errors
-from ..reasons import Reason
+from ..cluster.endpoint import faults
+from ..prompts import graph
+from ..prompts.plan import Plan
+from ..scheduler.placement.routes import Route
+from ..scheduler.queued import Inputs, Queued
+from ..scheduler.reasons import Reason
+from ..workers.running.guard import logging_errors
 from .local import Call, Unavailable
 
 MAX_REASON_CHARACTERS = 200

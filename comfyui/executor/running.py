@@ -8,10 +8,10 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Collection
 
-from ...gain.timing import PromptTime
-from ..core.events import PromptEnded
-from ..core.placement.routes import Route
-from ..core.queued import Queued
+from ..gain.timing import PromptTime
+from ..scheduler.events import PromptEnded
+from ..scheduler.placement.routes import Route
+from ..scheduler.queued import Queued
 from .job_reader import JobReader
 from .restart import FirstRun, Restart
 

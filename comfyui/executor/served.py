@@ -15,9 +15,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 from typing import Any, NamedTuple
 
-from ...lru import LRU
-from ...prompts.graph import Link, Prompt, ancestors, describe_node, links
-from ...prompts.plan import CHAINING_CLASSES, Plan, WorkerKind, is_chained
+from ..lru import LRU
+from ..prompts.graph import Link, Prompt, ancestors, describe_node, links
+from ..prompts.plan import CHAINING_CLASSES, Plan, WorkerKind, is_chained
 
 MAX_KEYS = 1024
 

@@ -15,24 +15,25 @@ import comfy.model_management
 import torch
 from comfy.patcher_extension import WrappersMP
 
-from ...endpoint import state as endpoint_state
-from ...forwards.call_cache import Call
-from ...forwards.outcome import Outcome
-from ...gain import wording
-from ...host import provenance
-from ...sampling import rows
-from ..calls import keys, results, steps, surroundings
-from ..calls.description import NoKey
-from ..core import events
-from ..core.actions import Choice
-from ..core.placement.division import Division, Partner, divide
-from ..core.placement.routes import MIN_SHARED_SPEEDUP
-from ..driver.dispatcher import Dispatcher
-from ..driver.job_data.preparation import JobData
-from ..protocol import payload
-from ..reasons import Reason
-from ..variables import labels
-from ..variables.usage import OwnVariables, Usage
+from ..cluster.endpoint import state as endpoint_state
+from ..comfy_internals.host import provenance
+from ..comfy_internals.host.call_cache import Call
+from ..gain import wording
+from ..node_outputs.calls import keys, results, surroundings
+from ..node_outputs.calls.description import NoKey
+from ..node_outputs.variables import labels
+from ..node_outputs.variables.usage import OwnVariables, Usage
+from ..scheduler import events
+from ..scheduler.actions import Choice
+from ..scheduler.placement.division import Division, Partner, divide
+from ..scheduler.placement.routes import MIN_SHARED_SPEEDUP
+from ..scheduler.reasons import Reason
+from ..shared_forward import steps
+from ..split_model.forwards.outcome import Outcome
+from ..split_model.sampling import rows
+from ..workers.job_data.preparation import JobData
+from ..workers.protocol import payload
+from .driver.dispatcher import Dispatcher
 from .job_reader import INTERRUPT_SECONDS
 
 log = logging.getLogger("distorch")

@@ -28,23 +28,23 @@ import folder_paths
 import nodes
 import torch
 
-from ...gain.queues import Queues
-from ...host import interrupt, versions
-from ...prompts import planner
-from ...prompts.plan import NO_JOB, Mode, WorkerKind
-from ..core import actions
-from ..core.options import Imports, Permissions
-from ..core.queued import Inputs, Queued
-from ..core.retries import failures
-from ..core.workers.job import Phase
-from ..driver.dispatcher import Dispatcher
-from ..driver.guard import logging_errors
-from ..driver.job_data import readiness_job
-from ..driver.job_data.preparation import JobData
-from ..driver.planning.catalog import Catalog
-from ..outputs.tracer import Tracer
-from ..protocol import messages
-from . import adapter
+from ..comfy_internals.host import interrupt, versions
+from ..gain.queues import Queues
+from ..node_outputs.outputs.tracer import Tracer
+from ..prompts import planner
+from ..prompts.plan import NO_JOB, Mode, WorkerKind
+from ..scheduler import actions
+from ..scheduler.options import Imports, Permissions
+from ..scheduler.queued import Inputs, Queued
+from ..scheduler.retries import failures
+from ..scheduler.workers.job import Phase
+from ..workers.job_data import readiness_job
+from ..workers.job_data.preparation import JobData
+from ..workers.planning.catalog import Catalog
+from ..workers.protocol import messages
+from ..workers.running import adapter
+from ..workers.running.guard import logging_errors
+from .driver.dispatcher import Dispatcher
 from .followed_prompt import FollowedPrompt
 from .local import Call
 from .output_adoption import OutputAdoption

@@ -9,10 +9,10 @@ import itertools
 from collections.abc import Collection
 from typing import Any
 
-from ...prompts.graph import Prompt, Rewritten, links
-from ...prompts.plan import Plan
-from ..core.actions import Placement
-from ..core.queued import Queued
+from ..prompts.graph import Prompt, Rewritten, links
+from ..prompts.plan import Plan
+from ..scheduler.actions import Placement
+from ..scheduler.queued import Queued
 from . import substitution
 from .served import Served
 from .substitution import Substitution

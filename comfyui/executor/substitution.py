@@ -14,11 +14,11 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Collection
 
-from ...prompts import graph
-from ...prompts.graph import Node, Prompt, ancestors, links
-from ...prompts.moves import place_loader
-from ...prompts.plan import Mode, Plan, replace_loader
-from ..core.actions import Placement
+from ..prompts import graph
+from ..prompts.graph import Node, Prompt, ancestors, links
+from ..prompts.moves import place_loader
+from ..prompts.plan import Mode, Plan, replace_loader
+from ..scheduler.actions import Placement
 
 GPU_INPUT = "distorch_gpu"  # No node gets this input. It only changes a key in ComfyUI's cache.
 STUB: Node = {"class_type": "EmptyImage", "inputs": {}}  # an unconnected node that only has a key

@@ -11,20 +11,20 @@ from typing import Any
 import comfy.model_management
 from comfy_execution import progress
 
-from ...endpoint import state as endpoint_state
-from ...prompts import graph
-from ...prompts.plan import NO_JOB, Mode
-from ..calls.keys import Keys
-from ..core import events
-from ..core.actions import Placement
-from ..core.placement import origins
-from ..core.queued import Inputs, Outputs
-from ..driver.dispatcher import Dispatcher
-from ..driver.guard import logging_errors
-from ..outputs.tracer import Tracer
-from ..reasons import Reason
-from ..view import route_view
+from ..cluster.endpoint import state as endpoint_state
+from ..node_outputs.calls.keys import Keys
+from ..node_outputs.outputs.tracer import Tracer
+from ..prompts import graph
+from ..prompts.plan import NO_JOB, Mode
+from ..scheduler import events
+from ..scheduler.actions import Placement
+from ..scheduler.placement import origins
+from ..scheduler.queued import Inputs, Outputs
+from ..scheduler.reasons import Reason
+from ..scheduler.view import route_view
+from ..workers.running.guard import logging_errors
 from . import local
+from .driver.dispatcher import Dispatcher
 from .early_inputs import EarlyInputs
 from .local import Call, Unavailable
 from .running import RunningPrompt

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 
 import folder_paths
 
-from ..host.json_file import JsonFile
+from ..comfy_internals.host.json_file import JsonFile
 
 FILE = JsonFile("distorch-model-digests.json", "the digests of the model files", max_bytes=64 << 20)
 CHUNK_BYTES = 8 << 20

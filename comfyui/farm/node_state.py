@@ -6,7 +6,7 @@
 The farm must know that before a prompt runs, so this reads the packs' source and runs no node. Names are matched
 within one pack, whatever their module, which errs towards state. docs/reference/farm.md has the rule.
 
-lookahead/variables cannot decide this. It reports what one run has done, which suffices only because ComfyUI checks
+node_outputs/variables cannot decide this. It reports what one run has done, which suffices only because ComfyUI checks
 each run at its turn and repeats its assignments. Workers deliver their results without waiting for earlier prompts.
 """
 

@@ -12,7 +12,7 @@ from typing import Any
 import folder_paths
 import nodes as comfy_nodes
 
-from .. import boundary
+from ..comfy_internals import boundary
 from ..setup.route_table import add_route
 from . import digests, node_state, prompt_handlers
 

@@ -5,6 +5,6 @@
 
 A baseline is the shortest time that a node has taken with ComfyUI's own models. keys identifies equal work, baselines
 stores the times, steps times the steps of one node, timing measures one prompt, queues adds prompts up, and wording
-formats the results. The dispatcher of lookahead owns all prompts and queues, and only ComfyUI's execution thread
+formats the results. The executor's dispatcher owns all prompts and queues, and only ComfyUI's execution thread
 changes them.
 """

@@ -14,8 +14,8 @@ from typing import Any
 import comfy.model_management
 import torch
 
-from .. import connection
-from ..host.json_file import JsonFile
+from ..cluster import connection
+from ..comfy_internals.host.json_file import JsonFile
 from ..lru import LRU
 from ..prompts import graph
 

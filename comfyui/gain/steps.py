@@ -3,7 +3,7 @@
 
 """The pack's step timer. Forecasts, baselines and Check with my workflow all read their step times from it.
 
-It has no clock, because the core of lookahead imports it. All times are seconds of the caller's clock.
+It has no clock, because the scheduler imports it. All times are seconds of the caller's clock.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from .. import cluster
+from ..cluster import cluster
 from ..sentences import join_gpus
 
 SAME_SPEED = 1.05  # a smaller ratio counts as no gain and no loss

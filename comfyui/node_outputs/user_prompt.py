@@ -25,10 +25,10 @@ import comfy.model_management
 import execution
 import nodes
 
-from ...prompts import graph, plan
-from ...prompts.graph import Node, Prompt, Rewritten
-from ..calls import tracking
-from ..outputs import tracer
+from ..prompts import graph, plan
+from ..prompts.graph import Node, Prompt, Rewritten
+from .calls import tracking
+from .outputs import tracer
 
 log = logging.getLogger("distorch")
 

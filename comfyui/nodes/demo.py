@@ -9,8 +9,8 @@ import os
 
 import torch
 
-from . import wire
-from .errors import ClusterError, shown
+from .. import wire
+from ..errors import ClusterError, shown
 
 TOKENS = 5
 PAD = "<pad>"

@@ -10,7 +10,7 @@ from __future__ import annotations
 import torch
 from PIL import Image, ImageDraw, ImageFont
 
-from .cluster import seconds, size
+from ..cluster.cluster import seconds, size
 
 WIDTH, LEFT, RIGHT, TOP, ROW, BAR, BOTTOM = 1200, 330, 40, 132, 48, 34, 92
 TITLE, TEXT, SMALL = 34, 22, 19  # points: legible in a preview of half the size

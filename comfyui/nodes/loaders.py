@@ -14,18 +14,18 @@ import comfy.utils
 import folder_paths
 import nodes as comfy_nodes
 
-from .. import nodes, same
-from ..cluster import NOTHING, Target, deployment_name, memory_size
-from ..endpoint import coded_state, exclusion, namesakes, precision
-from ..endpoint import state as endpoint_state
+from ..cluster import same
+from ..cluster.cluster import NOTHING, Target, deployment_name, memory_size
+from ..cluster.endpoint import coded_state, exclusion, namesakes, precision
+from ..cluster.endpoint import state as endpoint_state
+from ..comfy_internals.host import conversion
 from ..errors import ClusterError, NeedsLocalModel, shown
-from ..host import conversion
-from ..models import diffusion, mmproj, parts
-from ..models import state as models_state
 from ..prompts import graph, moves, plan
-from ..recording import encoder_dtypes, headers, loading, storage
-from ..recording.deployment import Deployment
-from . import CATEGORY
+from ..split_model.models import diffusion, mmproj, parts
+from ..split_model.models import state as models_state
+from ..split_model.recording import encoder_dtypes, headers, loading, storage
+from ..split_model.recording.deployment import Deployment
+from . import CATEGORY, nodes
 
 NO_FILE = "(none)"
 NO_FILES = "(no files)"

@@ -10,10 +10,11 @@ from typing import Any
 
 import comfy.sd
 
-from .. import connection, wire
-from ..cluster import DEMO
+from .. import wire
+from ..cluster import connection
+from ..cluster.cluster import DEMO
 from ..errors import ClusterError
-from . import state as node_classes_state
+from . import state as nodes_state
 
 log = logging.getLogger("distorch")
 
@@ -25,7 +26,7 @@ def is_needed(model: str) -> bool:
 
 def load() -> Any:
     """Returns one of ComfyUI's own models, or raises ClusterError."""
-    weights, _ = wire.unpack(node_classes_state.read_demo_weights())
+    weights, _ = wire.unpack(nodes_state.read_demo_weights())
     try:
         model = comfy.sd.load_diffusion_model_state_dict(weights)
     except RuntimeError as e:  # Older releases assume the widths of the full FLUX.1.

@@ -11,17 +11,18 @@ import urllib.parse
 from collections.abc import Callable
 from typing import TypeVar
 
-from . import gantt, same
-from .endpoint import state as endpoint_state
-from .node_classes import CATEGORY, local_demo
-from .node_classes import state as node_classes_state
-from .endpoint import causal_loading, coded_state, exclusion, namesakes, outage
-from .forwards import outcome
-from .models import diffusion
-from .recording import loading, storage
-from .endpoint import precision as precisions
-from .cluster import ANY, DEMO, NOTHING, USUAL, list_named, memory_size, seconds, size
-from .errors import ClusterError, NeedsLocalModel, shown
+from . import gantt
+from ..cluster import same
+from ..cluster.endpoint import state as endpoint_state
+from . import CATEGORY, local_demo
+from . import state as nodes_state
+from ..cluster.endpoint import causal_loading, coded_state, exclusion, namesakes, outage
+from ..split_model.forwards import outcome
+from ..split_model.models import diffusion
+from ..split_model.recording import loading, storage
+from ..cluster.endpoint import precision as precisions
+from ..cluster.cluster import ANY, DEMO, NOTHING, USUAL, list_named, memory_size, seconds, size
+from ..errors import ClusterError, NeedsLocalModel, shown
 
 WORKLOAD = "DISTORCH_WORKLOAD"
 GB = 1 << 30  # as virtual VRAM is given in everywhere
@@ -212,7 +213,7 @@ class LoadDiffusionModel:
             weights = cls.read_revision({"model": model, **inputs})
         except ClusterError:
             return float("nan")  # load runs, and reports the reason
-        return f"{weights} {node_classes_state.loader_generations.current(model)}"
+        return f"{weights} {nodes_state.loader_generations.current(model)}"
 
     @staticmethod
     def read_revision(inputs: dict) -> str:
@@ -259,7 +260,7 @@ class LoadDiffusionModel:
         loaded[0].forms.records_apart = record_apart
         loaded[0].forms.replaces_loader = bool(instead_of)
         if loaded[0].forms.remote is not None:
-            node_classes_state.loader_generations.track(model, loaded[0].forms)
+            nodes_state.loader_generations.track(model, loaded[0].forms)
         return loaded
 
     def _load_rounded(self, model, options, instead_of, inputs):

@@ -14,9 +14,9 @@ import comfy.samplers
 import torch
 from comfy.patcher_extension import WrappersMP
 
-from ..deferred.steps import KEY, Evaluator
-from ..host import provenance
-from ..sampling import step_pairs
+from ..comfy_internals.host import provenance
+from ..split_model.deferred.steps import KEY, Evaluator
+from ..split_model.sampling import step_pairs
 from . import CATEGORY
 
 # The deterministic single-step samplers that read only the model's result.

@@ -12,8 +12,8 @@ import dataclasses
 from collections.abc import Mapping
 from typing import Any
 
-from ..cluster import DEPLOYMENT
-from ..endpoint import coded_state
+from ..cluster.cluster import DEPLOYMENT
+from ..cluster.endpoint import coded_state
 from ..errors import ClusterError
 from ..prompts import moves
 from ..prompts.graph import MODEL_TYPES, Prompt, ancestors, describe_node, links

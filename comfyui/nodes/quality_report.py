@@ -17,11 +17,11 @@ import torch
 from PIL import Image
 
 from .. import wire
-from ..cluster import seconds
-from ..endpoint import state as endpoint_state
+from ..cluster.cluster import seconds
+from ..cluster.endpoint import state as endpoint_state
 from ..errors import ClusterError, shown
 from . import CATEGORY
-from . import state as node_classes_state
+from . import state as nodes_state
 from .quality_prompt import EXACT, METHOD, timer_key
 
 MAX_FRAMES = 8  # that the coordinator measures
@@ -45,7 +45,7 @@ class CompareRenderings:
     @shown
     def compare(self, key: list[str], name: list[str], **inputs: list[Any]) -> dict[str, Any]:
         times = {
-            side: node_classes_state.sampling_times.take_seconds(timer_key(key[0], side)) for side in (EXACT, METHOD)
+            side: nodes_state.sampling_times.take_seconds(timer_key(key[0], side)) for side in (EXACT, METHOD)
         }
         if not all(times.values()):
             raise ClusterError("cannot compare: no sampling was timed; use one of ComfyUI's sampler nodes")

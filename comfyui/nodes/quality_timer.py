@@ -15,11 +15,11 @@ from typing import Any
 import comfy.model_management
 from comfy.patcher_extension import WrappersMP
 
-from ..endpoint import state as endpoint_state
-from ..forwards import replicas
-from ..sampling import hook_conditions
+from ..cluster.endpoint import state as endpoint_state
+from ..split_model.forwards import replicas
+from ..split_model.sampling import hook_conditions
 from . import CATEGORY
-from . import state as node_classes_state
+from . import state as nodes_state
 
 log = logging.getLogger("distorch")
 
@@ -78,7 +78,7 @@ def _sample_timed(key: str, is_parallel: bool, executor: Any, /, *args: Any, **k
         _warm_up(steps, executor, args, kwargs)
     result = executor(*args, **kwargs)
     if image := endpoint_state.cluster.last_image:
-        node_classes_state.sampling_times.add(key, image.seconds)
+        nodes_state.sampling_times.add(key, image.seconds)
     return result
 
 

@@ -3,11 +3,11 @@
 
 """The pack's node classes and their titles, by the names under which ComfyUI registers them."""
 
-from ..demo import DemoPicture, DemoText
-from ..nodes import ClusterStatus, LoadDiffusionModel, Plan, Workload
-from ..text import SaveConditioning
 from . import loaders, quality_prompt, quality_report, quality_timer, run_on_cluster
+from .demo import DemoPicture, DemoText
+from .nodes import ClusterStatus, LoadDiffusionModel, Plan, Workload
 from .parallel_steps import ParallelSteps, StepParallelSampler
+from .text import SaveConditioning
 from .transfer import ExportText, Receive, Send
 
 NODE_CLASS_MAPPINGS = {

@@ -19,20 +19,21 @@ import comfy.model_patcher
 import torch
 from comfy.patcher_extension import WrappersMP
 
-from .. import boundary, nodes, patcher, refuse
-from ..endpoint import precision, uploads
-from ..endpoint import state as endpoint_state
+from ..cluster.endpoint import precision, uploads
+from ..cluster.endpoint import state as endpoint_state
+from ..comfy_internals import boundary
+from ..comfy_internals.host import entries, speed
 from ..errors import ClusterError, NeedsLocalModel, shown
-from ..host import entries, speed
-from ..models.part_patcher import PartPatcher
-from ..recording import loading
-from ..recording.api import WEIGHT_DTYPES
-from ..recording.calls import CPU
-from ..recording.deployment import Deployment
-from ..weights.module_copies import FP8_DTYPES, ChooseDtype, Copies
-from ..weights.weight_guard import WeightGuard
-from . import CATEGORY, loaders
-from . import state as node_classes_state
+from ..split_model import patcher, refuse
+from ..split_model.models.part_patcher import PartPatcher
+from ..split_model.recording import loading
+from ..split_model.recording.api import WEIGHT_DTYPES
+from ..split_model.recording.calls import CPU
+from ..split_model.recording.deployment import Deployment
+from ..split_model.weights.module_copies import FP8_DTYPES, ChooseDtype, Copies
+from ..split_model.weights.weight_guard import WeightGuard
+from . import CATEGORY, loaders, nodes
+from . import state as nodes_state
 
 log = logging.getLogger("distorch")
 
@@ -70,7 +71,7 @@ class RunOnCluster:
         # The key is the kind of input, because this method sees only which inputs are connected. With the node's id as
         # an input, ComfyUI would not reuse the output in another workflow.
         return sum(
-            node_classes_state.upload_generations.current(kind) for kind in cls.RETURN_TYPES if kind.lower() in inputs
+            nodes_state.upload_generations.current(kind) for kind in cls.RETURN_TYPES if kind.lower() in inputs
         )
 
     @shown
@@ -224,7 +225,7 @@ def _deploy(
     guard = WeightGuard(copies.label, [getattr(source, name, ()) for name in BACKUPS])
     with guard.uploading(module, "" if module is source.model else "diffusion_model"):
         digest = copies.upload(module, choose_dtype, send)
-    node_classes_state.upload_generations.track(copies.label, guard)
+    nodes_state.upload_generations.track(copies.label, guard)
     name = f"{digest[:NAME_DIGITS]}-{type(module).__name__}"
     deployment = loaders.create_deployment(part, {"id": "", "name": name}, wanted)
     deployment.surround = functools.partial(_surround_call, weakref.proxy(deployment), copies, guard)

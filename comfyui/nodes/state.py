@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from ..host.stale import Generations
+    from ..comfy_internals.host.stale import Generations
     from .quality_timer import SamplingTimes
 
 loader_generations: Generations  # by the entry of the loader's menu

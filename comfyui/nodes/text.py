@@ -11,10 +11,10 @@ import torch
 
 import folder_paths
 
-from . import wire
-from .sampling import forms
-from .errors import ClusterError, shown
-from .remote import unpadded
+from .. import wire
+from ..split_model.sampling import forms
+from ..errors import ClusterError, shown
+from ..split_model.remote import unpadded
 
 NEGATIVE = "negative."
 # Not the text's: they come with a run by themselves.

@@ -20,7 +20,7 @@ from typing import Any, BinaryIO
 import comfy.model_management
 import folder_paths
 
-from ..host import values
+from ..comfy_internals.host import values
 
 CATEGORY = "distorch/internal"
 SENT_FOLDER = "distorch"  # in ComfyUI's temp folder

@@ -3,7 +3,7 @@
 
 """Guesses from a prompt's inputs each sampler's steps, and how many forwards of a step are independent of each other.
 
-It is only the first guess. lookahead/executor/counting.py counts them when ComfyUI computes the prompt.
+It is only the first guess. executor/counting.py counts them when ComfyUI computes the prompt.
 """
 
 from __future__ import annotations

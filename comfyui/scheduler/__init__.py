@@ -10,6 +10,8 @@ fact and ask for a Tick, at which the core starts and cancels work. So ComfyUI's
     timing     how long a prompt takes on each GPU
     retries    when work has stalled, and when it is tried again
     workers    the children of each GPU, and their jobs
+    view       describes the state for the user
 
+reasons.py has the words for the typed reasons of its decisions.
 Other packages may read the objects of this one, but only the core changes them. All times are in seconds.
 """

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from ...prompts.sharing import Sharing
+from ..prompts.sharing import Sharing
 from .placement.routes import Engine, Route
 
 if TYPE_CHECKING:

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import dataclasses
 
-from ...prompts import graph
-from ..reasons import Reason
+from ..prompts import graph
 from . import events
 from .gpus import Household
+from .reasons import Reason
 from .retries import backoffs, failures
 from .retries.backoffs import Attempt
 from .state import State

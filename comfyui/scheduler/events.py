@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from ...prompts.graph import Link
+from ..prompts.graph import Link
 from .gpus import GPU, Household
 from .options import Imports, Settings
 from .placement.division import Partner
@@ -19,10 +19,9 @@ from .queued import Held, Queued
 from .records import File
 from .retries.failures import Failure
 from .retries.proofs import GuestVersion, Replacements
-from .workers.job import Reference
 from .timing.estimates import Estimates, Subject
 from .timing.times import StoredTimes
-from .workers.job import Job
+from .workers.job import Job, Reference
 
 
 class Event:

@@ -9,8 +9,8 @@ import dataclasses
 import functools
 from typing import NamedTuple
 
-from ...prompts.plan import WorkerKind
-from ..reasons import Reason
+from ..prompts.plan import WorkerKind
+from .reasons import Reason
 
 SWITCHED_OFF = Reason.SWITCHED_OFF()  # This is the absence of a GPU that the user has switched off.
 NO_COMFYUI = Reason.NO_COMFYUI()

@@ -5,10 +5,10 @@
 
 from __future__ import annotations
 
-from ...prompts import graph
-from ...sentences import capitalise
-from ..reasons import Reason
+from ..prompts import graph
+from ..sentences import capitalise
 from .actions import Outbox, Topic
+from .reasons import Reason
 from .workers.job import Job
 
 MAX_SUSPECTS = 3

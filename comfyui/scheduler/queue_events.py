@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 
-from ...prompts.plan import Mode, Plan
+from ..prompts.plan import Mode, Plan
 from . import events
 from .actions import KeepModels
 from .queued import INSTANT_SECONDS

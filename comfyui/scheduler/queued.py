@@ -9,13 +9,13 @@ import dataclasses
 from collections.abc import Container, Mapping, Sequence
 from typing import Any
 
-from ...prompts import graph
-from ...prompts.graph import Prompt
-from ...prompts.plan import NO_JOB, Cut, JobPlan, Plan
-from ..reasons import Reason
+from ..prompts import graph
+from ..prompts.graph import Prompt
+from ..prompts.plan import NO_JOB, Cut, JobPlan, Plan
 from .options import LIST_FILE
 from .placement.origins import Origin
 from .placement.routes import Route
+from .reasons import Reason
 from .timing.estimates import TOGETHER
 from .timing.pace import Pace
 from .workers.job import Job

@@ -31,7 +31,7 @@ class Reason(enum.Enum):
         clause.reason = self
         return clause
 
-    # These say why a GPU or its backend is refused a prompt. core/placement/filters.py chooses them.
+    # These say why a GPU or its backend is refused a prompt. scheduler/placement/filters.py chooses them.
     NOT_LISTED = "it is not listed"
     UNKNOWN_GPU = "{name} is unknown, paused, excluded or unreachable"
     SWITCHED_OFF = "it is switched off"

@@ -9,7 +9,7 @@ import collections
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
-from ...prompts.graph import Prompt
+from ..prompts.graph import Prompt
 from .placement.routes import Engine
 
 MAX_RECORDS = 100

@@ -9,8 +9,7 @@ import dataclasses
 import itertools
 from collections.abc import Mapping
 
-from ...prompts.plan import NO_JOB, Cut, JobPlan, Plan, WorkerKind
-from ..reasons import Reason
+from ..prompts.plan import NO_JOB, Cut, JobPlan, Plan, WorkerKind
 from . import options
 from .actions import Outbox
 from .events import Revision
@@ -23,6 +22,7 @@ from .placement.routes import Cause, Engine, Pin
 from .placement.routing import Routing
 from .placement.switch import Switch
 from .queued import Edit, Held, Queued, Running
+from .reasons import Reason
 from .records import Records
 from .retries import backoffs, failures
 from .retries.backoffs import Attempt, Backoffs, Scope

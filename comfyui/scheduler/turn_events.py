@@ -5,13 +5,13 @@
 
 from __future__ import annotations
 
-from ...prompts import graph
-from ..reasons import Reason
+from ..prompts import graph
 from . import events, recording
 from .actions import Choice, ComputeInputs
 from .placement import explanations, inputs, partners, route_events, situations, waiting
 from .placement.routes import Cause, Engine, name_place
 from .queued import EVERY_GPU, INSTANT_SECONDS, Queued, Running
+from .reasons import Reason
 from .retries import backoffs, failures, stalls
 from .retries.backoffs import Attempt, Scope
 from .state import State

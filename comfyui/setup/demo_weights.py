@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import contextlib
 
+from ..comfy_internals.host import bundle
 from ..errors import ClusterError
-from ..host import bundle
 from . import program
 
 

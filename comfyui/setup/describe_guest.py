@@ -15,8 +15,8 @@ import os
 import runpy
 import sys
 
-STATE_MODULE = ".lookahead.state"
-OFFER_MODULE = ".driver.processes.guest_offer"  # relative to the package of STATE_MODULE
+STATE_MODULE = ".executor.state"
+OFFER_MODULE = "..workers.processes.guest_offer"  # relative to the package of STATE_MODULE
 
 
 def main() -> None:
@@ -30,7 +30,7 @@ def main() -> None:
         runpy.run_path(sys.argv[0], run_name="__main__")
     for name, state in list(sys.modules.items()):
         # Without hooks, the pack has written why no guest can start.
-        if name.endswith(STATE_MODULE) and state.installation.hooks is not None:
+        if name.endswith(STATE_MODULE) and getattr(vars(state).get("installation"), "hooks", None) is not None:
             importlib.import_module(OFFER_MODULE, state.__package__).write_with_all_packs()
     sys.stderr.flush()
     os._exit(0)  # A pack's thread could keep the process alive.

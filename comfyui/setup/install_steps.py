@@ -11,7 +11,7 @@ import shlex
 import shutil
 import sys
 
-from ..host import wheel
+from ..comfy_internals.host import wheel
 
 USE_CLONE = "Replace this node pack with a clone of distorch's repository, whose README shows how to build the program."
 

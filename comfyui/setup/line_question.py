@@ -5,10 +5,10 @@
 
 from __future__ import annotations
 
-from .. import connection
-from ..endpoint import confirmed_line
+from ..cluster import connection
+from ..cluster.endpoint import confirmed_line
+from ..comfy_internals.host import user_settings
 from ..errors import ClusterError
-from ..host import user_settings
 from . import screens
 from .screens import Screen
 

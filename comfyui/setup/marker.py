@@ -12,9 +12,9 @@ import shutil
 
 import folder_paths
 
-from .. import connection
-from ..endpoint import confirmed_line
-from ..host import private_file
+from ..cluster import connection
+from ..cluster.endpoint import confirmed_line
+from ..comfy_internals.host import private_file
 
 FILE = "distorch-setup.json"
 GUEST_FILE = "distorch-guest.json"  # describes this ComfyUI to the guest children that its agent starts

@@ -19,7 +19,7 @@ import subprocess
 import threading
 from typing import IO, Any
 
-from ..host import job_object
+from ..comfy_internals.host import job_object
 from . import program
 from .program import Crash
 from .screens import Screen

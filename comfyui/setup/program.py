@@ -19,8 +19,8 @@ import sys
 
 import torch
 
-from ..host import bundle, installed, wheel
-from ..host.job_object import CREATION_FLAGS
+from ..comfy_internals.host import bundle, installed, wheel
+from ..comfy_internals.host.job_object import CREATION_FLAGS
 from . import install_steps, visibility
 
 MANIFEST = "program.json"

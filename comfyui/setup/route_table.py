@@ -9,7 +9,7 @@ import enum
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
-from ..endpoint import confirmed_line
+from ..cluster.endpoint import confirmed_line
 from . import guard
 
 Handler = Callable[[Any], Awaitable[Any]]

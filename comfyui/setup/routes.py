@@ -14,8 +14,8 @@ from typing import Any
 
 import folder_paths
 
-from ..endpoint import state as endpoint_state
-from ..host.running_prompt import CHILD_VARIABLE
+from ..cluster.endpoint import state as endpoint_state
+from ..comfy_internals.host.running_prompt import CHILD_VARIABLE
 from . import marker, screens, visibility
 from . import state as setup_state
 from .owner_codes import CodeError

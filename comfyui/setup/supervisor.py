@@ -19,8 +19,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from .. import connection
-from ..host import state as host_state
+from ..cluster import connection
+from ..comfy_internals.host import state as host_state
 from . import data_dirs, line_question, marker, program, screens, switch, updates
 from .marker import Marker
 from .pipe import Manager, Reply

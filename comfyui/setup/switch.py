@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from ..host import user_settings
+from ..comfy_internals.host import user_settings
 
 USE_OTHER_PCS = "distorch.useOtherPCs"
 ROUTE = "distorch.route"

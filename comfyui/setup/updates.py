@@ -9,8 +9,8 @@ import functools
 import pathlib
 import subprocess
 
-from ..host import bundle, installed
-from ..host.job_object import CREATION_FLAGS
+from ..comfy_internals.host import bundle, installed
+from ..comfy_internals.host.job_object import CREATION_FLAGS
 from . import program
 from .program import SetupError
 

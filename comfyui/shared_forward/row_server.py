@@ -11,10 +11,11 @@ from typing import Any, NoReturn
 import comfy.samplers
 import torch
 
-from ...forwards.call_cache import Call
-from ..calls import keys, results, steps
-from ..variables.watch import VariableWatch
-from .must_stay import MustStay
+from ..comfy_internals.host.call_cache import Call
+from ..node_outputs.calls import keys, results
+from ..node_outputs.must_stay import MustStay
+from ..node_outputs.variables.watch import VariableWatch
+from . import steps
 
 
 def serve(

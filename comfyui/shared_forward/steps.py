@@ -13,9 +13,9 @@ from typing import Any, NamedTuple, TypedDict
 
 import torch
 
-from ...forwards.call_cache import Call
-from ...host import speed
-from . import keys, model_state, surroundings
+from ..comfy_internals.host import speed
+from ..comfy_internals.host.call_cache import Call
+from ..node_outputs.calls import keys, model_state, surroundings
 
 OPTIONS = ("model_options", "transformer_options")
 # These options run outside the model call. So do all that begin with "sampler_", except for the next one.

@@ -11,10 +11,10 @@ from __future__ import annotations
 import urllib.parse
 from typing import Any
 
-from ..client import Client
-from ..cluster import USUAL, Cluster
-from ..endpoint import state as endpoint_state
-from ..models import diffusion
+from ..cluster.client import Client
+from ..cluster.cluster import USUAL, Cluster
+from ..cluster.endpoint import state as endpoint_state
+from ..split_model.models import diffusion
 
 TIMEOUT_SECONDS = 20
 # The settings of a deployment that affect its speed.

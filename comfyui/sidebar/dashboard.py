@@ -16,9 +16,9 @@ import subprocess
 import threading
 from typing import IO, Any
 
-from .. import connection
+from ..cluster import connection
+from ..comfy_internals.host import job_object
 from ..errors import ClusterError
-from ..host import job_object
 from ..setup import program
 from ..setup.route_table import add_route
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 import urllib.parse
 from collections.abc import Iterator
 
-from ..cluster import memory_size, seconds
-from ..lookahead.core.options import LIST_FILE
+from ..cluster.cluster import memory_size, seconds
+from ..scheduler.options import LIST_FILE
 from ..sentences import capitalise, join_gpus
 from .gpu_rows import Content
 from .view import (

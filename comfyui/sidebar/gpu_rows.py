@@ -12,13 +12,13 @@ import dataclasses
 from collections.abc import Mapping
 from typing import Any
 
-from ..checking import status as check_status
-from ..lookahead.core import options
-from ..lookahead.core.gpus import find_node
-from ..lookahead.core.retries import failures
-from ..lookahead.core.timing.forecast import HERE
-from ..lookahead.view import health
-from ..lookahead.view.activities import Kind, describe_time_left
+from ..checks import status as check_status
+from ..scheduler import options
+from ..scheduler.gpus import find_node
+from ..scheduler.retries import failures
+from ..scheduler.timing.forecast import HERE
+from ..scheduler.view import health
+from ..scheduler.view.activities import Kind, describe_time_left
 from .view import (
     RETRY,
     RETRY_WORKFLOW,

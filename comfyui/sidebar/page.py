@@ -10,17 +10,17 @@ import uuid
 
 import nodes as comfy_nodes
 
-from . import connection, discovery
-from .endpoint import state as endpoint_state
-from .endpoint import unload
-from .lookahead import state as lookahead_state
-from .node_classes import quality_prompt
-from .ui import comparison, dashboard, sidebar
-from .checking import report
-from .client import Client
-from .errors import ClusterError
-from .host import bundle, request_bodies
-from .setup import route_table
+from ..cluster import connection, discovery
+from ..cluster.endpoint import state as endpoint_state
+from ..cluster.endpoint import unload
+from ..executor import state as executor_state
+from ..nodes import quality_prompt
+from . import comparison, dashboard, sidebar
+from ..checks import report
+from ..cluster.client import Client
+from ..errors import ClusterError
+from ..comfy_internals.host import bundle, request_bodies
+from ..setup import route_table
 
 
 def clusters() -> dict:
@@ -78,7 +78,7 @@ def serve(server):
     report.serve(server)
     dashboard.serve(server)
     queue = getattr(server, "prompt_queue", None)
-    unload.follow_queue(queue, lambda flags: endpoint_state.cluster.free(flags), defers=lookahead_state.installation.defers_free)
+    unload.follow_queue(queue, lambda flags: endpoint_state.cluster.free(flags), defers=executor_state.installation.defers_free)
 
     async def _clusters(request):
         return web.json_response(await asyncio.to_thread(clusters))

@@ -13,18 +13,19 @@ import functools
 import socket
 from typing import Any
 
-from .. import boundary, connection
-from ..checking import state as checking_state
-from ..client import Client
-from ..cluster import Cluster, seconds
-from ..endpoint import state as endpoint_state
+from ..checks import state as checks_state
+from ..cluster import connection
+from ..cluster.client import Client
+from ..cluster.cluster import Cluster, seconds
+from ..cluster.endpoint import state as endpoint_state
+from ..comfy_internals import boundary
+from ..comfy_internals.host import bundle, terminal_advice, user_settings
 from ..errors import ClusterError, Unreachable
-from ..forwards import outcome
+from ..executor import state as executor_state
 from ..gain import queues, wording
-from ..host import bundle, terminal_advice, user_settings
-from ..lookahead import state as lookahead_state
 from ..sentences import capitalise
 from ..setup import advice
+from ..split_model.forwards import outcome
 from . import comparison, gpu_rows, tab
 
 TIMEOUT_SECONDS = 10
@@ -75,7 +76,7 @@ def _describe_cluster(cluster: Cluster) -> dict[str, Any]:
             0, {"severity": "warning", "what": "The running prompt waits. The others stay queued.", "fix": waiting}
         )
         content["waiting"] = waiting
-    content["lookahead"] = lookahead_state.installation.describe()
+    content["lookahead"] = executor_state.installation.describe()
     content["settings"] = _read_switches(content["lookahead"])
     content["workflow_check"] = _summarise_workflow_check()
     if queue := content["lookahead"].pop("last_queue", None):
@@ -110,7 +111,7 @@ def _read_switches(lookahead: dict[str, Any]) -> dict[str, bool]:
 
 
 def _summarise_workflow_check() -> dict[str, Any] | None:
-    latest = checking_state.results.latest
+    latest = checks_state.results.latest
     return latest and {field: latest.get(field) for field in ("activity", "verdict", "has_passed")}
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from ..checking.workflow_verdict import name_gpus
+from ..checks.workflow_verdict import name_gpus
 from ..gain import wording
 from ..sentences import capitalise
 from . import folds, gpu_rows

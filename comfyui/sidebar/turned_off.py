@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from .. import boundary
-from ..host import running_prompt
+from ..comfy_internals import boundary
+from ..comfy_internals.host import running_prompt
 from .view import Icon, Item, Tone, View
 
 PROBLEM = {

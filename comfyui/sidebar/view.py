@@ -34,7 +34,7 @@ class Action(str, enum.Enum):
     USE_GPU = "use_gpu"  # It takes a GPU's key.
     CHOOSE_AUTOMATIC = "choose_automatic"  # It takes the name of a model with its own route, or "".
     RETRY = "retry"
-    CHANGE_CHECK = "change_check"  # It takes a GPU's name, and an action of checking/status.py.
+    CHANGE_CHECK = "change_check"  # It takes a GPU's name, and an action of checks/status.py.
     RUN_ON = "run_on"  # It takes a GPU's name.
     ALLOW_PACKS = "allow_packs"  # It takes the packs' names.
     SHOW_DETAILS = "show_details"
@@ -93,7 +93,7 @@ class Row:
     model: str
     status: Status
     is_on: bool | None = None  # None if the row has no switch.
-    check_state: str = ""  # See checking/status.py.
+    check_state: str = ""  # See checks/status.py.
     details: tuple[str, ...] = ()
     folded_buttons: tuple[Button, ...] = ()
 

@@ -19,8 +19,8 @@ from types import SimpleNamespace
 import torch
 
 from . import refuse
-from .host import speed
-from .errors import ClusterError, for_comfyui, shown
+from ..comfy_internals.host import speed
+from ..errors import ClusterError, for_comfyui, shown
 from .recording.tensors import Remote
 
 SAID = 3  # changes that a refusal names

@@ -16,11 +16,11 @@ import weakref
 
 import torch
 
-from .errors import ClusterError
-from .lru import LRU
-from .host.merge_code import ADAPTER_WEIGHTS
+from ..errors import ClusterError
+from ..lru import LRU
+from ..comfy_internals.host.merge_code import ADAPTER_WEIGHTS
 from .recording import is_remote
-from .endpoint.uploads import WeightFile
+from ..cluster.endpoint.uploads import WeightFile
 
 PREFIX = "diffusion_model."
 SUPPORTED = "without recorded graphs, only LoRA, LoHa, LoKr, DoRA and plain differences are supported"

@@ -12,20 +12,22 @@ import torch
 import comfy.model_management
 from comfy.patcher_extension import WrappersMP
 
-from . import boundary, bypass, inside, late, lora, recording, refuse, sharing
-from .host import state as host_state
+from ..comfy_internals import boundary
+from . import bypass, inside, lora, recording, refuse
+from ..cluster import late, sharing
+from ..comfy_internals.host import state as host_state
 from .recording import state as recording_state
-from .endpoint import precision
+from ..cluster.endpoint import precision
 from .handwritten import lora_shapes
 from .sampling import batching, forms
-from .host import merge_code
+from ..comfy_internals.host import merge_code
 from .weights import merging, weight_patches
 from .handwritten import causal
-from .host import progress, speed
+from ..comfy_internals.host import progress, speed
 from .sampling import hook_conditions, local_layers
 from .models.base_patcher import ClusterPatcher
 from .deferred import windows
-from .errors import ClusterError, shown
+from ..errors import ClusterError, shown
 from .handwritten.lora_hooks import HookLoras
 from .forwards.runs import Run, end
 from .remote import RemoteModel, tokens

@@ -14,8 +14,8 @@ from collections.abc import Collection
 import comfy.model_sampling
 from comfy.patcher_extension import WrappersMP
 
-from .host import culprit, easycache, speed
-from .errors import ClusterError, NeedsLocalModel
+from ..comfy_internals.host import culprit, easycache, speed
+from ..errors import ClusterError, NeedsLocalModel
 
 WAY_OUT = "remove the node that adds it, or use a local MODEL"
 WEIGHTS = "the weights of a distorch MODEL are on the cluster, so ComfyUI cannot merge, save or train them; use a local MODEL for that"

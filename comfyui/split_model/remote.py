@@ -21,19 +21,20 @@ import torch
 import comfy.model_management
 from comfy.patcher_extension import WrapperExecutor
 
-from . import cluster as clusters
-from . import inside, lora, refuse, wire
-from .endpoint import precision
+from ..cluster import cluster as clusters
+from . import inside, lora, refuse
+from .. import wire
+from ..cluster.endpoint import precision
 from .forwards import runs
 from .forwards.runs import Request, Run
 from .handwritten import inputs
-from .host import easycache, speed
-from .endpoint import uploads
+from ..comfy_internals.host import easycache, speed
+from ..cluster.endpoint import uploads
 from .forwards import model_calls
 from .handwritten.call import HandWrittenCall
-from .host import entries, provenance
-from .client import digest
-from .errors import ClusterError
+from ..comfy_internals.host import entries, provenance
+from ..cluster.client import digest
+from ..errors import ClusterError
 
 log = logging.getLogger("distorch")
 

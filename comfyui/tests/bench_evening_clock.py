@@ -17,7 +17,7 @@ NODE_CLASS_MAPPINGS: dict[str, Any] = {}
 
 def find_dispatcher() -> Any:
     """ComfyUI names the node pack's modules after its folder."""
-    state = next(module for name, module in list(sys.modules.items()) if name.endswith(".lookahead.state"))
+    state = next(module for name, module in list(sys.modules.items()) if name.endswith(".executor.state"))
     return state.installation.hooks.dispatcher
 
 

@@ -13,18 +13,18 @@ import torch
 import comfy.model_management as mm
 import server
 from comfy.samplers import Guider
-from comfyui import nodes
-from comfyui.endpoint import state as endpoint_state
-from comfyui.cluster import Cluster
+from comfyui.nodes import nodes
+from comfyui.cluster.endpoint import state as endpoint_state
+from comfyui.cluster.cluster import Cluster
 
 HANG_SECONDS = 60  # a deadline that only a hanging test reaches
 # These limits of a few seconds would expire on a busy machine. A test of one of them sets it itself.
 SHORT_LIMITS = (
-    "comfyui.cluster.FIRST_SECONDS",
-    "comfyui.cluster.LIST_TIMEOUT",
-    "comfyui.late.LONG_SECONDS",
-    "comfyui.endpoint.machine.TIMEOUT_SECONDS",
-    "comfyui.forwards.replicas.TIMEOUT_SECONDS",
+    "comfyui.cluster.cluster.FIRST_SECONDS",
+    "comfyui.cluster.cluster.LIST_TIMEOUT",
+    "comfyui.cluster.late.LONG_SECONDS",
+    "comfyui.cluster.endpoint.machine.TIMEOUT_SECONDS",
+    "comfyui.split_model.forwards.replicas.TIMEOUT_SECONDS",
 )
 
 

@@ -17,9 +17,9 @@ import torch
 from models import test_recorded_cluster
 from models.test_recorder import Model, noise, remote_twin
 
-from comfyui import cluster as clusters
-from comfyui import recording
-from comfyui.recording import deployment
+from comfyui.cluster import cluster as clusters
+from comfyui.split_model import recording
+from comfyui.split_model.recording import deployment
 
 WIDTH = test_recorded_cluster.WIDTH
 ROWS = 1280 * 720 * 121 * 3 // WIDTH  # of float32 values

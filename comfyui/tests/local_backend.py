@@ -11,9 +11,10 @@ import types
 
 import torch
 
-from comfyui import recording, wire
-from comfyui.recording import blobs, graph
-from comfyui.recording import state as recording_state
+from comfyui import wire
+from comfyui.split_model import recording
+from comfyui.split_model.recording import blobs, graph
+from comfyui.split_model.recording import state as recording_state
 
 WORKER = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "agent", "engine", "torch", "worker")
 

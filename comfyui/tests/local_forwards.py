@@ -9,11 +9,11 @@ from unittest import mock
 
 from local_backend import LocalBackend
 
-from comfyui.client import Call
-from comfyui.cluster import Target
+from comfyui.cluster.client import Call
+from comfyui.cluster.cluster import Target
 from comfyui.errors import ClusterError
-from comfyui.forwards import replicas, runs
-from comfyui.recording import deployment
+from comfyui.split_model.forwards import replicas, runs
+from comfyui.split_model.recording import deployment
 
 
 class LocalForwards:
@@ -40,7 +40,7 @@ class LocalForwards:
             mock.patch.object(runs, "gather", count_and_gather),
             mock.patch.object(runs, "end", lambda cluster, run: self.ended.append(run)),
             mock.patch.object(replicas, "count_ready", lambda target: self.replicas),
-            mock.patch("comfyui.late.Lookout"),
+            mock.patch("comfyui.cluster.late.Lookout"),
         ):
             patch.start()
             test.addCleanup(patch.stop)

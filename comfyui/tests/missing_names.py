@@ -91,7 +91,9 @@ def run_in_fork(function, *args):
 def check_each_name(main, entries):
     """Returns the notices of the pack's check while one name is missing, by that name and by feature."""
     main.start_comfyui()
-    boundary = next(module for name, module in list(sys.modules.items()) if name.endswith("distorch.boundary"))
+    boundary = next(
+        module for name, module in list(sys.modules.items()) if name.endswith("distorch.comfy_internals.boundary")
+    )
     notices = {"": {feature.name: text for feature, text in boundary.notices.items()}}
     table = boundary.ENTRIES
     boundary.log.disabled = True

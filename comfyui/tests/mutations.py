@@ -31,24 +31,24 @@ ACCESS = "test_http_routes.AccessLevels.test_each_route_admits_only_its_callers"
 
 
 class Fault(NamedTuple):
-    file: str  # relative to the folder lookahead
+    file: str  # relative to the pack
     old: str  # occurs once in that file
     new: str
     test: str
 
     def apply(self, source):
         if source.count(self.old) != 1:
-            raise ValueError(f"lookahead/{self.file} has not exactly one {self.old!r}: update {__file__}")
+            raise ValueError(f"{self.file} has not exactly one {self.old!r}: update {__file__}")
         return source.replace(self.old, self.new)
 
 
 FAULTS = {
-    "misspelt-setting": Fault("driver/settings.py", '"distorch.useOtherPCs"', '"distorch.useOtherPcs"', SERVED),
-    "crashing-child": Fault("child/worker.py", "self._job = job", "self._job = {}", SERVED),
+    "misspelt-setting": Fault("workers/settings.py", '"distorch.useOtherPCs"', '"distorch.useOtherPcs"', SERVED),
+    "crashing-child": Fault("workers/child/worker.py", "self._job = job", "self._job = {}", SERVED),
     "unprepared-turn": Fault("executor/followed_prompt.py", "turn.prepare(must_stay)", "self.prompt", SERVED),
     "no-adoption": Fault("executor/ways/adopted_job.py", "self._adoption.run(node, call, ", "call(", SERVED),
     "replaced-model": Fault(
-        "outputs/tracer.py",
+        "node_outputs/outputs/tracer.py",
         '[data, self._stamp_files({"inputs": data})]',
         "[data]",
         f"{WRONG_JOBS}.test_the_outputs_of_a_replaced_model_are_not_used",
@@ -60,7 +60,7 @@ FAULTS = {
         f"{SPLIT_MODELS}.test_a_prompt_restarts_in_comfyui_after_its_pc_is_lost",
     ),
     "awaited-lost-pc": Fault(
-        "core/cluster_events.py",
+        "scheduler/cluster_events.py",
         "    _stop_lost_split_model(state)\n",
         "",
         f"{SPLIT_MODELS}.test_a_prompt_restarts_in_comfyui_after_its_pc_is_lost",
@@ -78,18 +78,18 @@ FAULTS = {
         f"{DIRECT_QUEUE}.test_node_outputs_are_void_after_a_change_of_a_file",
     ),
     "stale-childs-model": Fault(
-        "child/worker.py",
+        "workers/child/worker.py",
         " or has_stale_models",
         "",
         f"{DIRECT_QUEUE}.test_a_child_reloads_a_model_that_an_earlier_job_has_changed",
     ),
     "inherited-fp16-accumulation": Fault(
-        "child/fp16_accumulation.py",
+        "workers/child/fp16_accumulation.py",
         'self._initial if job["adoptable"] is None',
         'replaced_code.has_fp16_accumulation() if job["adoptable"] is None',
         "test_guest_queue.GuestPrecision",
     ),
-    "no-model-calls": Fault("calls/interception.py", "        _intercept_methods()\n", "", SERVED),
+    "no-model-calls": Fault("node_outputs/calls/interception.py", "        _intercept_methods()\n", "", SERVED),
     "skipped-replacement": Fault(
         "executor/output_adoption.py",
         "self._compare_code(of_child)",
@@ -97,7 +97,7 @@ FAULTS = {
         "test_queue.Queue.test_a_function_that_only_comfyui_has_replaced_is_never_skipped",
     ),
     "ignored-patches": Fault(
-        "calls/description.py",
+        "node_outputs/calls/description.py",
         "if not patcher.patches:",
         "if True:",
         "test_call_keys.Keys.test_each_other_part_changes_the_key",
@@ -108,7 +108,7 @@ FAULTS = {
         "pass",
         "test_queue_faults.Exclusions.test_an_excluded_pcs_results_leave_the_cache",
     ),
-    "rewritten-prompt": Fault("executor/user_prompt.py", "        overlay.attach()\n", "", SERVED),
+    "rewritten-prompt": Fault("node_outputs/user_prompt.py", "        overlay.attach()\n", "", SERVED),
     "shared-turn": Fault(
         "executor/followed_prompt.py",
         "self._on_switch(self, True)",
@@ -116,19 +116,19 @@ FAULTS = {
         "test_prompts_in_flight.InFlight.test_both_take_their_jobs_whichever_continues_first",
     ),
     "excluded-texts": Fault(
-        "core/cluster_events.py",
+        "scheduler/cluster_events.py",
         "if set(household.excluded) - set(state.household.excluded):",
         "if False:",
         "test_job_data.Prepared.test_exclusion_discards_finished_answers_and_encoded_texts",
     ),
     "counted-outage": Fault(
-        "core/workers/jobs.py",
+        "scheduler/workers/jobs.py",
         "if job.failure.stage in failures.OUTAGE_STAGES:",
         "if False:",
         f"{FAILURES}.test_outage_is_always_retried",
     ),
     "endless-retries": Fault(
-        "core/placement/outlook.py",
+        "scheduler/placement/outlook.py",
         "for gpu in warm if state.may_take(plan, gpu)}",
         "for gpu in warm}",
         f"{FAILURES}.test_workflow_that_begins_to_fail_on_a_warm_gpu_gets_few_more_jobs",
@@ -140,43 +140,43 @@ FAULTS = {
         "executor.test_kept_models.MissedJob.test_comfyuis_encoding_is_not_taken_for_the_next_jobs",
     ),
     "ignored-gap": Fault(
-        "child/program.py",
+        "lookahead/child/program.py",
         ' if not gaps or name in setup["trusted"]}',
         "}",
         "test_queue_faults.ConfinementGap.test_a_child_imports_an_unknown_pack_only_after_the_user_has_allowed_it",
     ),
     "cached-sampler": Fault(
-        "child/worker.py",
+        "workers/child/worker.py",
         "cache.set_local(node, None)",
         "pass",
         f"{LOST_JOBS}.test_a_deleted_prompt_is_sampled_again_if_it_returns",
     ),
     "job-without-worker": Fault(
-        "core/placement/filters.py",
+        "scheduler/placement/filters.py",
         "if not state.settings.allows_direct_jobs:",
         "if False:",
         f"{SPLIT_MODELS}.test_run_on_repeats_a_cached_image_on_that_pc",
     ),
     "false-ready": Fault(
-        "core/workers/child_events.py",
+        "scheduler/workers/child_events.py",
         "if job.has_sampled:\n            checks.accept_as_proof",
         "if job.is_done:\n            checks.accept_as_proof",
         "test_readiness.Readiness.test_prompts_failed_job_is_no_proof",
     ),
     "leaked-prompt": Fault(
-        "core/workers/pool.py",
+        "scheduler/workers/pool.py",
         "child.has_seen_prompt |= not job.is_built_in",
         "pass",
         "test_report_history.History.test_it_has_no_text_of_a_prompt",
     ),
     "redacted-warning": Fault(
-        "core/workers/pool.py",
+        "scheduler/workers/pool.py",
         ", Topic.CHILD)",
         ")",
         "test_report_history.History.test_warning_about_a_child_is_not_redacted_word_by_word",
     ),
     "stale-output": Fault(
-        "driver/processes/process.py",
+        "workers/processes/process.py",
         "self._output.clear()",
         "pass",
         "test_child_process.Pipes.test_crash_does_not_get_the_output_of_an_earlier_job",
@@ -199,9 +199,9 @@ FAULTS = {
         "if False:",
         "test_route_queue.Routes.test_a_chosen_gpu_samples_again_although_the_cache_has_another_gpus_image",
     ),
-    "ignored-keywords": Fault("calls/keys.py", "type)], call.kwargs]", "type)]]", DECODING_KEY),
+    "ignored-keywords": Fault("node_outputs/calls/keys.py", "type)], call.kwargs]", "type)]]", DECODING_KEY),
     "ignored-arguments": Fault(
-        "calls/keys.py", "for value in call.args if", "for value in call.args[:2] if", DECODING_KEY
+        "node_outputs/calls/keys.py", "for value in call.args if", "for value in call.args[:2] if", DECODING_KEY
     ),
     "other-changes": Fault(
         "executor/output_adoption.py",
@@ -221,12 +221,14 @@ FAULTS = {
         "{}",
         f"{NODE_STATE}.test_a_node_continues_comfyuis_generators",
     ),
-    "own-generator": Fault("child/noise.py", "generator.set_state(drawn.state)", "pass", LATER_NOISE),
-    "equal-generator": Fault("child/noise.py", " and torch.equal(generator.get_state(), drawn.state)", "", LATER_NOISE),
-    "visitors-check": Fault(
-        "../setup/route_table.py", 'status": Route(Access.OWNER)', 'status": Route(Access.ANYONE)', ACCESS
+    "own-generator": Fault("workers/child/noise.py", "generator.set_state(drawn.state)", "pass", LATER_NOISE),
+    "equal-generator": Fault(
+        "workers/child/noise.py", " and torch.equal(generator.get_state(), drawn.state)", "", LATER_NOISE
     ),
-    "remote-dashboard": Fault("../setup/route_table.py", "if access is Access.LOCAL:", "if False:", ACCESS),
+    "visitors-check": Fault(
+        "setup/route_table.py", 'status": Route(Access.OWNER)', 'status": Route(Access.ANYONE)', ACCESS
+    ),
+    "remote-dashboard": Fault("setup/route_table.py", "if access is Access.LOCAL:", "if False:", ACCESS),
 }
 
 
@@ -236,7 +238,7 @@ def run_with_fault(fault):
         root = pathlib.Path(folder)
         shutil.copytree(PACK, root / PACK.name, ignore=shutil.ignore_patterns("example_workflows", "__pycache__"))
         (root / "demo").symlink_to(PACK.parent / "demo")
-        path = root / PACK.name / "lookahead" / fault.file
+        path = root / PACK.name / fault.file
         path.write_text(fault.apply(path.read_text(encoding="utf-8")), encoding="utf-8")
         defaults = {"DISTORCH_BIN": str(PACK.parent / "bin" / "distorch"), "DISTORCH_TEST_HANG_SECONDS": HANG_SECONDS}
         command = [sys.executable, root / PACK.name / "tests" / "run.py", fault.test]

@@ -14,18 +14,18 @@ import unittest
 from prompts import CATALOG, prompt, sampler, unchanged
 from simulation.household import VARIANTS
 
-from comfyui.lookahead.core import actions, events
-from comfyui.lookahead.core.gpus import GPU, Household, Identity
-from comfyui.lookahead.core.options import Settings
-from comfyui.lookahead.core.placement.origins import StoredOrigins
-from comfyui.lookahead.core.queued import Held
-from comfyui.lookahead.core.retries import stalls
-from comfyui.lookahead.core.retries.failures import Failure
-from comfyui.lookahead.core.scheduler import Scheduler
-from comfyui.lookahead.core.state import WINDOW
-from comfyui.lookahead.core.timing.estimates import TOGETHER, Estimates
-from comfyui.lookahead.driver.planning.plans import Entry, Plans
-from comfyui.lookahead.view import overview
+from comfyui.scheduler import actions, events
+from comfyui.scheduler.gpus import GPU, Household, Identity
+from comfyui.scheduler.options import Settings
+from comfyui.scheduler.placement.origins import StoredOrigins
+from comfyui.scheduler.queued import Held
+from comfyui.scheduler.retries import stalls
+from comfyui.scheduler.retries.failures import Failure
+from comfyui.scheduler.scheduler import Scheduler
+from comfyui.scheduler.state import WINDOW
+from comfyui.scheduler.timing.estimates import TOGETHER, Estimates
+from comfyui.scheduler.view import overview
+from comfyui.workers.planning.plans import Entry, Plans
 
 # A new setup has SWITCH_ON: the route Automatic, with workers. A test of other settings names them in SETTINGS.
 SWITCH_ON = VARIANTS["default"]

@@ -21,9 +21,9 @@ LIBRARIES = ("torch", "safetensors", "comfy_kitchen", "comfy_aimdo")
 
 
 def load(name):
-    """Imports a module of comfyui/boundary without the pack, which needs PyTorch and ComfyUI."""
+    """Imports a module of comfyui/comfy_internals/boundary without the pack, which needs PyTorch and ComfyUI."""
     sys.modules.setdefault("bare_boundary", types.ModuleType("bare_boundary")).__path__ = [
-        str(HERE.parent / "boundary")
+        str(HERE.parent / "comfy_internals" / "boundary")
     ]
     return importlib.import_module(f"bare_boundary.{name}")
 

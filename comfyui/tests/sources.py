@@ -15,3 +15,8 @@ def list_files():
 def read_files() -> dict[str, str]:
     """Returns the text of each file by its path within the pack."""
     return {file.relative_to(PACK).as_posix(): file.read_text(encoding="utf-8") for file in list_files()}
+
+
+def is_declaration(path: str) -> bool:
+    """Returns whether a file only declares objects that startup.py creates. The scheduler's state.py has a class."""
+    return path.endswith("/state.py") and path != "scheduler/state.py"

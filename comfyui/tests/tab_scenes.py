@@ -23,28 +23,28 @@ if __name__ == "__main__":
 
 from scripted import KERNEL_ERROR, STEPS, SWITCH_ON, Script, make_gpu
 
-from comfyui import connection
-from comfyui.checking import state as checking_state
-from comfyui.checking import status, store, workflow_results
-from comfyui.checking.workflow_measures import Times
-from comfyui.endpoint import state as endpoint_state
+from comfyui.checks import state as checks_state
+from comfyui.checks import status, store, workflow_results
+from comfyui.checks.workflow_measures import Times
+from comfyui.cluster import connection
+from comfyui.cluster.endpoint import state as endpoint_state
+from comfyui.comfy_internals.host import bundle, user_settings
 from comfyui.errors import ClusterError
+from comfyui.executor import installation
+from comfyui.executor import state as executor_state
 from comfyui.gain import queues
-from comfyui.host import bundle, user_settings
-from comfyui.lookahead import installation
-from comfyui.lookahead import state as lookahead_state
-from comfyui.lookahead.core import actions, events
-from comfyui.lookahead.core.gpus import SWITCHED_OFF, Household, find_node
-from comfyui.lookahead.core.options import Imports, Settings
-from comfyui.lookahead.core.records import File
-from comfyui.lookahead.core.retries import backoffs, failures
-from comfyui.lookahead.core.timing.pace import Pace
-from comfyui.lookahead.core.workers.job import Phase
-from comfyui.lookahead.driver import settings
-from comfyui.lookahead.view import overview
-from comfyui.lookahead.view.activities import Copy
+from comfyui.scheduler import actions, events
+from comfyui.scheduler.gpus import SWITCHED_OFF, Household, find_node
+from comfyui.scheduler.options import Imports, Settings
+from comfyui.scheduler.records import File
+from comfyui.scheduler.retries import backoffs, failures
+from comfyui.scheduler.timing.pace import Pace
+from comfyui.scheduler.view import overview
+from comfyui.scheduler.view.activities import Copy
+from comfyui.scheduler.workers.job import Phase
 from comfyui.setup.readiness_screen import apply_readiness
-from comfyui.ui import sidebar
+from comfyui.sidebar import sidebar
+from comfyui.workers import settings
 
 MARKUP = "<img src=x onerror=alert(1)>\u202e"
 LONG_NAME = f"{MARKUP}{'W' * 80}"
@@ -161,8 +161,8 @@ class Scene(Script):
                 mock.patch.object(connection, "given", lambda: True),
                 mock.patch.object(connection, "is_managed", lambda: True),
                 mock.patch.object(endpoint_state.machine, "is_local", lambda machine: machine["name"] == "den"),
-                mock.patch.object(lookahead_state, "installation", installed),
-                mock.patch.object(checking_state, "results", self.results),
+                mock.patch.object(executor_state, "installation", installed),
+                mock.patch.object(checks_state, "results", self.results),
                 mock.patch.object(user_settings, "read", lambda: stored),
                 mock.patch.object(settings, "has_cache", lambda: True),
                 *(make(cluster) for make in self.patches),

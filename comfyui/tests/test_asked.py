@@ -9,7 +9,7 @@ import json
 import os
 import unittest
 
-from comfyui import patcher, refuse
+from comfyui.split_model import patcher, refuse
 
 HERE = os.path.dirname(os.path.abspath(__file__))
 

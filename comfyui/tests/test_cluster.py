@@ -21,10 +21,12 @@ import torch
 
 import comfy.model_management as mm
 from comfy.samplers import Guider
-from comfyui import client, connection, nodes, wire
-from comfyui.endpoint import state as endpoint_state
-from comfyui.host import interrupt
-from comfyui.demo import DemoText
+from comfyui.cluster import client, connection
+from comfyui.nodes import nodes
+from comfyui import wire
+from comfyui.cluster.endpoint import state as endpoint_state
+from comfyui.comfy_internals.host import interrupt
+from comfyui.nodes.demo import DemoText
 from real.processes import free_port
 
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
@@ -568,7 +570,7 @@ class Picture(unittest.TestCase):
                 lose(list(cluster.agents), i)(i, x0)
                 deadline.start()
 
-        deadline = unittest.mock.patch("comfyui.forwards.runs.DEADLINE_SECONDS", 4.0)
+        deadline = unittest.mock.patch("comfyui.split_model.forwards.runs.DEADLINE_SECONDS", 4.0)
         self.addCleanup(deadline.stop)
         with self.assertRaisesRegex(RuntimeError, "deployment tests-demo, step 3: .*queue the prompt again"):
             sample(patcher, self.noise, steps=6, callback=lose_all)

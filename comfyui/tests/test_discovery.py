@@ -13,9 +13,10 @@ import stat
 import unittest.mock
 
 import case
-from comfyui import client, connection, discovery, page
-from comfyui.endpoint import state as endpoint_state
-from comfyui.endpoint import machine
+from comfyui.cluster import client, connection, discovery
+from comfyui.sidebar import page
+from comfyui.cluster.endpoint import state as endpoint_state
+from comfyui.cluster.endpoint import machine
 from comfyui.errors import ClusterError
 
 USER = os.environ["DISTORCH_TEST_USER"]

@@ -73,7 +73,7 @@ class Package(unittest.TestCase):
         """The Comfy Registry prohibits both. Ruff's rule does not cover the files that are exempt from lint."""
         pack = pathlib.Path(PACK)
         shipped = [file for file in pack.rglob("*.py") if pack / "tests" not in file.parents]
-        self.assertIn(pack / "host" / "literals.py", shipped)
+        self.assertIn(pack / "comfy_internals" / "host" / "literals.py", shipped)
         call = re.compile(r"(?<![.\w])(builtins\.)?(eval|exec)\(")
         self.assertEqual([file for file in shipped if call.search(file.read_text(encoding="utf-8"))], [])
 

@@ -11,7 +11,8 @@ import unittest.mock
 import torch
 
 import case
-from comfyui import lora, wire
+from comfyui.split_model import lora
+from comfyui import wire
 
 QKV = "diffusion_model.double_blocks.0.img_attn.qkv.weight"
 H = 32

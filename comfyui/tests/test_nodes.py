@@ -17,9 +17,11 @@ import torch
 import case
 import comfyui
 import server
-from comfyui import client, cluster, connection, gantt, nodes, sharing, wire
-from comfyui.endpoint import machine
-from comfyui.demo import DemoPicture, DemoText
+from comfyui.cluster import client, cluster, connection, sharing
+from comfyui.nodes import gantt, nodes
+from comfyui import wire
+from comfyui.cluster.endpoint import machine
+from comfyui.nodes.demo import DemoPicture, DemoText
 from comfyui.errors import ClusterError
 
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
@@ -110,7 +112,7 @@ class Connections(case.Connected):
             ca = f.read()
         c = connection.find()
         with unittest.mock.patch(
-            "comfyui.connection.find", lambda: connection.Connection(c.addresses, ca, c.token, "x")
+            "comfyui.cluster.connection.find", lambda: connection.Connection(c.addresses, ca, c.token, "x")
         ):
             self.says("not the cluster that issued this connection line", "distorch token create")
 
@@ -190,7 +192,7 @@ class Connections(case.Connected):
 
         with (
             unittest.mock.patch.object(cluster.Cluster, "_fetch", fetch),
-            unittest.mock.patch("comfyui.cluster.FIRST_SECONDS", 0.05),
+            unittest.mock.patch("comfyui.cluster.cluster.FIRST_SECONDS", 0.05),
         ):
             inputs = comfyui.NODE_CLASS_MAPPINGS["DistorchLoadDiffusionModel"].INPUT_TYPES()
         self.assertFalse(fetched.is_set(), "the menu waited for the cluster")
@@ -451,7 +453,7 @@ class Demo(unittest.TestCase):
     def test_words_are_the_checkpoints(self):
         with (
             open(os.path.join(ROOT, "demo", "words.safetensors"), "rb") as a,
-            open(os.path.join(ROOT, "comfyui", "words.safetensors"), "rb") as b,
+            open(os.path.join(ROOT, "comfyui", "nodes", "words.safetensors"), "rb") as b,
         ):
             self.assertEqual(a.read(), b.read())
 

@@ -14,7 +14,8 @@ import torch
 import case
 import comfy.model_management as mm
 import server
-from comfyui import late, remote
+from comfyui.cluster import late
+from comfyui.split_model import remote
 
 
 class Sampling(case.Connected):
@@ -100,7 +101,7 @@ class Sampling(case.Connected):
     def test_a_plan_that_failed_to_load_is_waited_out(self):
         patcher, there = self.load(), self.server.deployments["there"]
         there.update(state="failed", message="out of memory")
-        with unittest.mock.patch("comfyui.cluster.FAILED_SECONDS", 0.0), self.refused("is failed: out of memory"):
+        with unittest.mock.patch("comfyui.cluster.cluster.FAILED_SECONDS", 0.0), self.refused("is failed: out of memory"):
             self.sample(patcher, steps=1)
         with unittest.mock.patch.object(patcher.remote.target, "_report", lambda *_: there.update(state="ready")):
             self.sample(patcher, steps=1)
@@ -317,7 +318,7 @@ class WithoutGuidance(case.Connected):
         self.assertNotIn("dims", self.server.forwards[0][0])
 
 
-@unittest.mock.patch("comfyui.host.interrupt.POLL_SECONDS", None)  # the interrupt must wake the sampler
+@unittest.mock.patch("comfyui.comfy_internals.host.interrupt.POLL_SECONDS", None)  # the interrupt must wake the sampler
 class Interrupt(case.Connected):
     def interrupt(self, negative):
         patcher, caught = self.load(), []
@@ -372,7 +373,7 @@ class Faults(case.Connected):
             h.reply(200, b"\x10\0\0", "application/octet-stream", length=5000)
             h.close_connection = True
 
-        with unittest.mock.patch("comfyui.forwards.runs.PATIENCE_SECONDS", 0.2):
+        with unittest.mock.patch("comfyui.split_model.forwards.runs.PATIENCE_SECONDS", 0.2):
             self.fails(cut, "was cut off", "queue the prompt again")
 
     def test_no_safetensors(self):
@@ -417,13 +418,13 @@ class Faults(case.Connected):
             return True
 
         self.server.fault = late
-        with unittest.mock.patch("comfyui.client.time", types.SimpleNamespace(monotonic=lambda: now[0])):
+        with unittest.mock.patch("comfyui.cluster.client.time", types.SimpleNamespace(monotonic=lambda: now[0])):
             self.sample(self.load(), steps=1)
 
     def test_lost_in_the_middle(self):
         patcher = self.load()
         with (
-            unittest.mock.patch("comfyui.forwards.runs.PATIENCE_SECONDS", 0.3),
+            unittest.mock.patch("comfyui.split_model.forwards.runs.PATIENCE_SECONDS", 0.3),
             self.refused("deployment there, step 3", "does not answer", "queue the prompt again"),
         ):
             self.sample(patcher, callback=lambda i, x: self.server.close() if i == 1 else None)
@@ -441,9 +442,9 @@ class Faults(case.Connected):
         patcher = self.load()
         self.server.fault = stall
         with (
-            unittest.mock.patch("comfyui.forwards.runs.SILENCE_SECONDS", 0.0),
-            unittest.mock.patch("comfyui.forwards.runs.DEADLINE_SECONDS", 0.5),
-            unittest.mock.patch("comfyui.forwards.runs.PATIENCE_SECONDS", 0.0),
+            unittest.mock.patch("comfyui.split_model.forwards.runs.SILENCE_SECONDS", 0.0),
+            unittest.mock.patch("comfyui.split_model.forwards.runs.DEADLINE_SECONDS", 0.5),
+            unittest.mock.patch("comfyui.split_model.forwards.runs.PATIENCE_SECONDS", 0.0),
         ):
             with self.refused("deployment there, step 1", "(timed out|deadline)"):
                 self.sample(patcher)

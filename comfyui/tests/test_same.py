@@ -9,7 +9,7 @@ import tempfile
 import unittest
 from unittest import mock
 
-from comfyui import same
+from comfyui.cluster import same
 
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 

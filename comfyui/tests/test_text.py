@@ -12,7 +12,7 @@ import torch
 import case
 import server
 from comfyui import wire
-from comfyui.text import SaveConditioning
+from comfyui.nodes.text import SaveConditioning
 
 
 class Saved(case.Connected):

@@ -6,8 +6,8 @@
 import comfy.model_management
 import torch
 
-from comfyui.recording.recorder import Recorder
-from comfyui.sampling.forms import Forms
+from comfyui.split_model.recording.recorder import Recorder
+from comfyui.split_model.sampling.forms import Forms
 
 
 def make_mistakes(state: Forms, recorder: Recorder) -> None:

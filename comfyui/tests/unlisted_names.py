@@ -97,12 +97,12 @@ def _find_path(node, aliases):
 def install_replacements(pack):
     """Installs what the pack otherwise replaces at the first use of a feature."""
     for name in (
-        "recording.loading",
-        "weights.exporting",
-        "deferred.windows",
-        "deferred.loops",
-        "sampling.local_layers",
-        "weights.module_copies",
+        "split_model.recording.loading",
+        "split_model.weights.exporting",
+        "split_model.deferred.windows",
+        "split_model.deferred.loops",
+        "split_model.sampling.local_layers",
+        "split_model.weights.module_copies",
     ):
         module = importlib.import_module(f"{pack.__name__}.{name}")
         (getattr(module, "install", None) or module._install)()
@@ -118,7 +118,7 @@ def find_replaced(pack):
             is_source = file.startswith(folder + os.sep) and not file.startswith(os.path.join(folder, "tests"))
             if is_source and name == "__setattr__" and is_layer_subclass(scope):
                 continue  # see find_overridden
-            if is_source or type(value) is pack.recording.overrides._Flag:
+            if is_source or type(value) is pack.split_model.recording.overrides._Flag:
                 found.setdefault(id(value), set()).add(f"{prefix}.{name}")
     return {name for names in found.values() for name in names & list_names("REPLACED") or names}
 

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: GPL-3.0-or-later
 
-// Check with my workflow, and Save a report. It draws the results of checking/workflow_results.py.
+// Check with my workflow, and Save a report. It draws the results of checks/workflow_results.py.
 
 import { api } from "../../scripts/api.js";
 import { app } from "../../scripts/app.js";

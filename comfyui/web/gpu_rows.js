@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: GPL-3.0-or-later
 
-// The sidebar's row for each GPU. ui/gpu_rows.py decides its content.
+// The sidebar's row for each GPU. sidebar/gpu_rows.py decides its content.
 
 import { drawFix, element, isolated, redrawOnChange } from "./sidebar_elements.js";
 import { drawButtons, mountKeyed, mountToggle } from "./view.js";

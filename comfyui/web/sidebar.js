@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: GPL-3.0-or-later
 
-// The sidebar tab. It only draws the view that ui/tab.py builds.
+// The sidebar tab. It only draws the view that sidebar/tab.py builds.
 
 import { api } from "../../scripts/api.js";
 import { app } from "../../scripts/app.js";

@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: GPL-3.0-or-later
 
-// The effects of the sidebar's buttons. ui/view.py lists them as Action.
+// The effects of the sidebar's buttons. sidebar/view.py lists them as Action.
 
 import { app } from "../../scripts/app.js";
 import { saveReport, showLastResult, startCheck } from "./check.js";

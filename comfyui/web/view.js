@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: GPL-3.0-or-later
 
-// The types of the view that ui/view.py sends, and the elements that draw its common parts.
+// The types of the view that sidebar/view.py sends, and the elements that draw its common parts.
 
 import { drawButton, drawFix, element, isolated, pair, redrawOnChange } from "./sidebar_elements.js";
 

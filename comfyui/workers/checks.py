@@ -8,14 +8,13 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Container, Sequence
 from typing import Any, Protocol
 
-from ...prompts.graph import Link
-from ..core.gpus import GPU, Household
-from ..core.placement.routes import GroupDoubt
-from ..core.queued import Queued
-from ..core.workers.job import Reference
-from ..core.workers.job import Job
-from ..protocol.messages import KernelFault
+from ..prompts.graph import Link
+from ..scheduler.gpus import GPU, Household
+from ..scheduler.placement.routes import GroupDoubt
+from ..scheduler.queued import Queued
+from ..scheduler.workers.job import Job, Reference
 from .processes.repeats import Repeat
+from .protocol.messages import KernelFault
 
 
 class GroupChecks(Protocol):

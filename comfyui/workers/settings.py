@@ -12,14 +12,14 @@ from typing import Any
 
 import folder_paths
 
-from ... import connection
-from ...endpoint import state as endpoint_state
-from ...host import text_file, user_settings
-from ...setup import data_dirs, marker
-from ..core.options import ALL_TOGETHER, AUTOMATIC, LIST_FILE, THIS_GPU, Permissions, Settings
-from ..protocol import messages
+from ..cluster import connection
+from ..cluster.endpoint import state as endpoint_state
+from ..comfy_internals.host import text_file, user_settings
+from ..scheduler.options import ALL_TOGETHER, AUTOMATIC, LIST_FILE, THIS_GPU, Permissions, Settings
+from ..setup import data_dirs, marker
 from .planning import catalog
 from .planning.catalog import Catalog
+from .protocol import messages
 
 FOLDERS = ("input", "output", "user")
 DEFAULTS = Settings()
@@ -126,7 +126,7 @@ def describe_comfyui(
         "secret_files": [*connection.list_secret_files(), *data_dirs.list_hidden_paths(needed)],
         "own_pack": catalog.name_pack(catalog.find_pack(__file__)),
         "lowers_integrity": lowers_integrity,
-        "package": __name__.rsplit(".", 2)[0],
+        "package": __name__.rpartition(".")[0],
         "scratch": "",  # process.Child creates it.
         "environment": {},
         "kernel_cache": str(marker.find_kernels_folder() / _name_kernels_folder(gpu)) if gpu else "",

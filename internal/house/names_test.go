@@ -124,7 +124,7 @@ func listSourceNames(t *testing.T) (names []string) {
 		switch folder := path.Dir(name); {
 		case within(folder, "proto") && path.Ext(name) == ".proto":
 			names = append(names, listProtoNames(contents(t, name))...)
-		case (folder == "comfyui" || folder == "comfyui/node_classes") && path.Ext(name) == ".py":
+		case folder == "comfyui/nodes" && path.Ext(name) == ".py":
 			names = append(names, listNodeNames(contents(t, name))...)
 		}
 	})

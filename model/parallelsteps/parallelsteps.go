@@ -8,7 +8,7 @@
 // pairs are fixed, so the output depends neither on the number of devices nor on their timing.
 //
 // The sampler of the commands, the planner and the benchmarks import it. The node pack has the same
-// algorithm in comfyui/sampling/step_pairs.py.
+// algorithm in comfyui/split_model/sampling/step_pairs.py.
 package parallelsteps
 
 import (

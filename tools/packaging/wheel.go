@@ -75,7 +75,7 @@ func newWheelProject(name, version string) (wheelProject, error) {
 }
 
 // writeWheel writes the wheel of a program, unless the release or the system has none. The wheel installs one folder,
-// with the files that a pack archive has in bin. comfyui/host/wheel.py finds it by the project's name.
+// with the files that a pack archive has in bin. comfyui/comfy_internals/host/wheel.py finds it by the project's name.
 func (r *release) writeWheel(p built) error {
 	i := slices.IndexFunc(wheelPlatforms, func(w wheelPlatform) bool { return w.target == p.system+"/"+p.arch })
 	if r.wheel.name == "" || i < 0 {

@@ -30,8 +30,8 @@ func TestPackHasTheSameOperations(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if theirs, err := os.ReadFile("../../../comfyui/recording/operations.txt"); err != nil || !bytes.Equal(ours, theirs) {
-		t.Errorf("comfyui/recording/operations.txt is no copy of the worker's list: %v", err)
+	if theirs, err := os.ReadFile("../../../comfyui/split_model/recording/operations.txt"); err != nil || !bytes.Equal(ours, theirs) {
+		t.Errorf("comfyui/split_model/recording/operations.txt is no copy of the worker's list: %v", err)
 	}
 }
 

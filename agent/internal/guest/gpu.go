@@ -5,7 +5,7 @@ package guest
 
 import "slices"
 
-// GPU is the device that a child selects and verifies. The node pack's lookahead/protocol/gpu_choice.py reads it.
+// GPU is the device that a child selects and verifies. The node pack's workers/protocol/gpu_choice.py reads it.
 type GPU struct {
 	Name  string `json:"name"` // such as cuda:1
 	Kind  string `json:"kind"`

@@ -75,7 +75,7 @@ func startProcess(ctx context.Context, command []string, onExit func()) (*proces
 }
 
 // buildEnvironment returns a child's variables: the agent's without secrets, and VARIABLES of the node pack's
-// lookahead/driver/processes/process.py.
+// workers/processes/process.py.
 func buildEnvironment(own []string) []string {
 	kept := slices.DeleteFunc(slices.Clone(own), func(variable string) bool {
 		name, value, _ := strings.Cut(variable, "=")

@@ -26,7 +26,7 @@ import (
 const (
 	// packSampler is a node class that needs a working connection line, as the node pack's models do.
 	packSampler = "ClusterImage"
-	// packListLifetime is FRESH_SECONDS of comfyui/cluster.py.
+	// packListLifetime is FRESH_SECONDS of comfyui/cluster/cluster.py.
 	packListLifetime = 10 * time.Second
 	nodeDuration     = 730 * time.Millisecond
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from ..errors import ClusterError
+from ...errors import ClusterError
 
 FIELD = "causal"  # of the loader and of a spec
 STATE = "state"  # the per-step input of a model with caches

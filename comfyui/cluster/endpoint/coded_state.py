@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from ..errors import ClusterError
+from ...errors import ClusterError
 
 FIELD = "state_bits"  # of a loader and of a spec
 OFF = "off"

@@ -15,7 +15,7 @@ from collections.abc import Callable
 
 import folder_paths
 
-from ..host import private_file
+from ...comfy_internals.host import private_file
 
 FILE = "distorch-confirmed-line.txt"
 

@@ -13,9 +13,9 @@ from typing import Any
 
 import torch
 
-from .. import wire
+from ... import wire
+from ...errors import ClusterError
 from ..client import PATIENCE_SECONDS, Call, Client
-from ..errors import ClusterError
 from . import state as endpoint_state
 from .meter import Meter, run_interruptibly
 

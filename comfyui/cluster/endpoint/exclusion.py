@@ -13,7 +13,7 @@ import hashlib
 from collections.abc import Collection, Iterator
 from typing import Any
 
-from ..errors import ClusterError
+from ...errors import ClusterError
 from . import state as endpoint_state
 
 INPUTS: dict[str, Any] = {"excludes": ("STRING", {})}  # NODE or NODE/DEVICE on each line

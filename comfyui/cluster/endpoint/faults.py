@@ -9,7 +9,7 @@ import dataclasses
 import re
 from typing import Any
 
-from ..errors import ORIGINAL, ClusterError, Unreachable
+from ...errors import ORIGINAL, ClusterError, Unreachable
 
 CONNECTION = "connection"
 PAUSED = "paused"

@@ -20,8 +20,8 @@ import urllib.parse
 from collections.abc import Callable, Sequence
 from typing import IO, Any
 
+from ...errors import ClusterError
 from ..client import Client
-from ..errors import ClusterError
 
 PROTOCOL = "distorch-child/1"
 OPEN_SECONDS = 60.0  # The coordinator may first wait for an idle model to leave the GPU.

@@ -22,9 +22,9 @@ from typing import Any, NamedTuple
 
 import psutil
 
+from ...errors import ClusterError
 from .. import connection
 from ..client import Client
-from ..errors import ClusterError
 
 VARIABLE = "DISTORCH_LOCAL_NODES"  # names of nodes on this machine, where addresses cannot tell (containers); "none"
 REFRESH_SECONDS = 30.0  # an agent may start after ComfyUI

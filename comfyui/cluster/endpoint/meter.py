@@ -13,9 +13,9 @@ from typing import TypeVar
 
 import comfy.model_management
 
+from ...comfy_internals.host import interrupt
 from .. import cluster, late
 from ..client import Call
-from ..host import interrupt
 
 log = logging.getLogger("distorch")
 

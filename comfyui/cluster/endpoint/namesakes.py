@@ -11,9 +11,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from ...errors import ClusterError, NeedsLocalModel
 from .. import same
 from ..cluster import Cluster
-from ..errors import ClusterError, NeedsLocalModel
 
 AMBIGUOUS = {"id": "several files"}  # The result for a name that the PCs use for different files.
 

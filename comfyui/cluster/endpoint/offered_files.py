@@ -15,11 +15,11 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
+from ...comfy_internals.host.json_file import JsonFile
+from ...errors import ClusterError
+from ...prompts.guests import PICKLE_ENDINGS
 from ..client import Client
 from ..cluster import FILE_EXTENSIONS, LIST_TIMEOUT
-from ..errors import ClusterError
-from ..host.json_file import JsonFile
-from ..prompts.guests import PICKLE_ENDINGS
 from . import guest, outage
 from .remote_files import MAX_STORED_BYTES, Key, RemoteFiles, Row, is_safe_name
 

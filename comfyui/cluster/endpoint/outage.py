@@ -19,10 +19,10 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
+from ...comfy_internals.host import running_prompt, user_settings
+from ...errors import ClusterError, Unreachable
 from .. import late
 from ..client import PATIENCE_SECONDS, Call, Client
-from ..errors import ClusterError, Unreachable
-from ..host import running_prompt, user_settings
 from . import faults
 from . import state as endpoint_state
 from .meter import run_interruptibly

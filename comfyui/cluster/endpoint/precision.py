@@ -8,8 +8,8 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from ..errors import ClusterError
-from ..host import speed
+from ...comfy_internals.host import speed
+from ...errors import ClusterError
 
 COMFYUI, EXACT, FASTEST = "comfyui", "exact", "fastest"
 FIELDS = ("precision", "kernels")  # of a spec

@@ -17,10 +17,10 @@ from typing import Any, NamedTuple
 
 import folder_paths
 
+from ...comfy_internals.host.json_file import JsonFile
+from ...prompts import moves
 from ..client import Client
 from ..cluster import DEMO, FILE_EXTENSIONS, LIST_TIMEOUT, list_files
-from ..host.json_file import JsonFile
-from ..prompts import moves
 from . import state as endpoint_state
 from .outage import SETTLE_SECONDS
 

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from ...errors import ClusterError
 from ..cluster import Cluster
-from ..errors import ClusterError
 
 
 class Revisions:

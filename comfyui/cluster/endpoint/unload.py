@@ -15,8 +15,9 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from .. import boundary, connection
-from ..errors import ClusterError
+from ...comfy_internals import boundary
+from ...errors import ClusterError
+from .. import connection
 from . import state as endpoint_state
 
 log = logging.getLogger("distorch")

@@ -19,10 +19,10 @@ from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 
 import torch
 
-from .. import wire
+from ... import wire
+from ...comfy_internals.host import interrupt
+from ...errors import ClusterError
 from ..client import BLOB_SECONDS, PATIENCE_SECONDS, Call, Client
-from ..errors import ClusterError
-from ..host import interrupt
 from .meter import Meter, run_interruptibly
 
 FIRST_FILE_BYTES = 32 << 20  # the link is idle while the first file is hashed
@@ -40,7 +40,7 @@ _NUMBERED_MODULE = re.compile(r"(.*\.transformer_blocks\.\d+|(?:.*?\.)??\d+(?:\.
 class Changed(ClusterError):
     """The tensors of a file were changed in place after it was hashed."""
 
-    __module__ = __name__.rsplit(".", 2)[0] + ".uploads"  # the released name, which ComfyUI reports
+    __module__ = __name__.rsplit(".", 3)[0] + ".uploads"  # the released name, which ComfyUI reports
 
 
 class WeightFile:

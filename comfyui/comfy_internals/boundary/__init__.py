@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import logging
 
-from ..errors import NeedsLocalModel
-from ..sentences import capitalise
+from ...errors import NeedsLocalModel
+from ...sentences import capitalise
 from . import inspection
 from .entry import SWITCH_MINIMUM, Entry, Feature, Use, parse_version
 from .table import ENTRIES

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 Version = tuple[int, ...]
 
-SWITCH_MINIMUM = (0, 48)  # The oldest ComfyUI with the executor that lookahead/executor/adapter.py knows.
+SWITCH_MINIMUM = (0, 48)  # The oldest ComfyUI with the executor that workers/running/adapter.py knows.
 
 _DECLARATION = re.compile(r"(async )?(\.?)(\w+)(\(.*\))?(?: since ([\d.]+))?( optional)?")
 

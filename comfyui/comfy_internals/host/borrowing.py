@@ -18,8 +18,8 @@ from typing import Any
 
 import comfy.model_management
 
+from ...errors import ClusterError
 from .. import boundary
-from ..errors import ClusterError
 
 log = logging.getLogger("distorch")
 

@@ -10,7 +10,7 @@ import pathlib
 
 from . import wheel
 
-FOLDER = pathlib.Path(__file__).absolute().parents[1] / "bin"
+FOLDER = pathlib.Path(__file__).absolute().parents[2] / "bin"
 
 
 def is_bundled() -> bool:
@@ -29,7 +29,7 @@ def find_folder() -> pathlib.Path | None:
 def find_clone() -> pathlib.Path | None:
     """Returns the repository's folder if ComfyUI has loaded the pack through a clone of it in custom_nodes."""
     root = FOLDER.parents[1]
-    return root if __package__.endswith(".comfyui.host") and os.path.isfile(root / "go.mod") else None
+    return root if __package__.endswith(".comfyui.comfy_internals.host") and os.path.isfile(root / "go.mod") else None
 
 
 def is_set_up_in_tab() -> bool:

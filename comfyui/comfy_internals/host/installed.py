@@ -50,7 +50,7 @@ def read_version(path: pathlib.Path) -> str:
 
 
 def read_pack_version() -> str:
-    project = pathlib.Path(__file__).parents[1] / "pyproject.toml"
+    project = pathlib.Path(__file__).parents[2] / "pyproject.toml"
     return "".join(re.findall(r'(?m)^version = "(.*?)"', project.read_text(encoding="utf-8")))
 
 

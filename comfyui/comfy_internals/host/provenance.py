@@ -51,7 +51,7 @@ _OPERATORS = {
 }
 _OPERATORS |= {"__neg__", "__getitem__", "__setitem__"}
 _IGNORED_METHODS = frozenset(dir(torch.nn.Module)) - {"forward", "__call__"}
-_PACKAGE_FOLDER = os.path.dirname(os.path.realpath(__file__))  # the rest of the pack lies beside it
+_PACKAGE_FOLDER = os.path.dirname(os.path.dirname(os.path.realpath(__file__)))  # the rest of the pack lies beside it
 # The embedded Python of ComfyUI's Windows build has its standard library in an archive. A module's __file__ is a path
 # below that archive, and the file name of its code is a relative path. The group is the top-level module.
 _ARCHIVED_MODULE = re.compile(r"(?:.*[\\/]python\w*\.zip[\\/])?(\w+)(?:[\\/].*)?\.pyc?")

@@ -25,7 +25,7 @@ from typing import Any, BinaryIO
 import numpy as np
 import torch
 
-from .. import wire
+from ... import wire
 
 METADATA_KEY = "distorch.value.1"
 MAX_DEPTH = 64
@@ -50,7 +50,7 @@ class DistorchLiveObject(TypeError):
 class Malformed(ValueError):
     """A file does not hold a value."""
 
-    __module__ = __name__.rsplit(".", 2)[0] + ".values"  # the released name, which ComfyUI reports
+    __module__ = __name__.rsplit(".", 3)[0] + ".values"  # the released name, which ComfyUI reports
 
 
 def write(value: Any, file: BinaryIO, name: str = "value") -> None:

@@ -15,7 +15,7 @@ import platform
 import re
 import sys
 
-REQUIREMENTS = pathlib.Path(__file__).absolute().parents[1] / "requirements.txt"
+REQUIREMENTS = pathlib.Path(__file__).absolute().parents[2] / "requirements.txt"
 LINE = re.compile(r"(?m)^([a-z0-9-]+)==([\w.+]+); sys_platform == '(\w+)' and platform_machine == '(\w+)'$")
 
 

@@ -10,12 +10,12 @@ import math
 import urllib.parse
 from collections.abc import Sequence
 
-from ....client import Client
-from ....endpoint import faults
-from ....endpoint import state as endpoint_state
-from ....errors import ClusterError
-from ...core.gpus import find_node
-from ...view.activities import Copy
+from ...cluster.client import Client
+from ...cluster.endpoint import faults
+from ...cluster.endpoint import state as endpoint_state
+from ...errors import ClusterError
+from ...scheduler.gpus import find_node
+from ...scheduler.view.activities import Copy
 
 READ_SECONDS = 2.0  # between two readings of the progress
 TIMEOUT_SECONDS = 5.0

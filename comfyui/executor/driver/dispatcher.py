@@ -25,28 +25,28 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, TypeVar
 
-from ...endpoint import state as endpoint_state
-from ...host import interrupt, progress
-from ..core import actions, events
-from ..core.gpus import Household
-from ..core.placement.routes import GroupDoubt
-from ..core.queued import Queued
-from ..core.records import Record
-from ..core.retries import failures
-from ..core.scheduler import Scheduler
-from ..core.state import State
-from ..view import overview
-from . import settings
-from .checks import Checks
+from ...cluster.endpoint import state as endpoint_state
+from ...comfy_internals.host import interrupt, progress
+from ...scheduler import actions, events
+from ...scheduler.gpus import Household
+from ...scheduler.placement.routes import GroupDoubt
+from ...scheduler.queued import Queued
+from ...scheduler.records import Record
+from ...scheduler.retries import failures
+from ...scheduler.scheduler import Scheduler
+from ...scheduler.state import State
+from ...scheduler.view import overview
+from ...workers import settings
+from ...workers.checks import Checks
+from ...workers.hardware import claims, gpus
+from ...workers.planning import input_files, list_file
+from ...workers.planning.catalog import Catalog
+from ...workers.planning.plans import Entry, Plans
+from ...workers.processes import guest_offer
+from ...workers.running.guard import logging_errors
 from .effects import Effects
 from .event_log import EventLog, Segment
-from .guard import logging_errors
-from .hardware import claims, gpus
-from .planning import input_files, list_file
-from .planning.catalog import Catalog
-from .planning.plans import Entry, Plans
 from .polling import Poller
-from .processes import guest_offer
 
 log = logging.getLogger("distorch")
 

@@ -12,25 +12,25 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from ...endpoint import state as endpoint_state
-from ...endpoint import unload
+from ...cluster.endpoint import state as endpoint_state
+from ...cluster.endpoint import unload
 from ...errors import ClusterError
-from ..core import actions, events
-from ..core.gpus import GPU
-from ..core.timing.estimates import Estimates
-from ..core.timing.pace import Change
-from ..core.workers.job import Job
-from ..outputs.replaced_code import ReplacedCode
+from ...node_outputs.outputs.replaced_code import ReplacedCode
+from ...scheduler import actions, events
+from ...scheduler.gpus import GPU
+from ...scheduler.timing.estimates import Estimates
+from ...scheduler.timing.pace import Change
+from ...scheduler.workers.job import Job
+from ...workers.checks import Checks
+from ...workers.hardware import estimates, memory
+from ...workers.hardware.gpus import Usage
+from ...workers.job_data import weight_copies
+from ...workers.job_data.preparation import JobData, Preparer
+from ...workers.planning import files
+from ...workers.planning.catalog import Catalog
+from ...workers.processes.children import EXIT_SECONDS, Children
+from ...workers.processes.guests import Guests
 from . import stored_origins, stored_times
-from .checks import Checks
-from .hardware import estimates, memory
-from .hardware.gpus import Usage
-from .job_data import weight_copies
-from .job_data.preparation import JobData, Preparer
-from .planning import files
-from .planning.catalog import Catalog
-from .processes.children import EXIT_SECONDS, Children
-from .processes.guests import Guests
 from .task_thread import TaskThread
 
 log = logging.getLogger("distorch")

@@ -14,9 +14,9 @@ import logging
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from ..core import actions, events
-from ..core.scheduler import Scheduler
-from ..core.state import State
+from ...scheduler import actions, events
+from ...scheduler.scheduler import Scheduler
+from ...scheduler.state import State
 from .snapshots import Copier, Copy
 
 log = logging.getLogger("distorch")

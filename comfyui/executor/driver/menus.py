@@ -19,10 +19,10 @@ from typing import Any
 
 import nodes
 
-from .... import connection
-from ....endpoint import state as endpoint_state
-from ....prompts import moves
-from .. import settings
+from ...cluster import connection
+from ...cluster.endpoint import state as endpoint_state
+from ...prompts import moves
+from ...workers import settings
 from . import menu_folders
 
 log = logging.getLogger("distorch")

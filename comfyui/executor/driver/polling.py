@@ -14,18 +14,19 @@ from typing import TYPE_CHECKING, Any
 
 from ...gain import baselines
 from ...prompts import graph
-from ..core import actions, events
-from ..core.gpus import Household
-from ..core.retries.backoffs import QUICK_RETRY
-from ..core.state import WINDOW, State
-from ..core.workers import planning
-from ..core.workers.worker import Stage
-from ..view.activities import Copy
-from . import settings, stored_origins, stored_times
-from .hardware import memory, survey
-from .job_data import readiness_job, weight_copies
-from .job_data.copies import Copies
-from .planning.plans import Entry
+from ...scheduler import actions, events
+from ...scheduler.gpus import Household
+from ...scheduler.retries.backoffs import QUICK_RETRY
+from ...scheduler.state import WINDOW, State
+from ...scheduler.view.activities import Copy
+from ...scheduler.workers import planning
+from ...scheduler.workers.worker import Stage
+from ...workers import settings
+from ...workers.hardware import memory, survey
+from ...workers.job_data import readiness_job, weight_copies
+from ...workers.planning.plans import Entry
+from . import stored_origins, stored_times
+from .copies import Copies
 
 if TYPE_CHECKING:
     from .dispatcher import Dispatcher

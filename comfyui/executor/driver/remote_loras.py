@@ -12,13 +12,13 @@ from typing import Any
 import execution
 import nodes
 
-from .... import boundary
-from ....endpoint import state as endpoint_state
-from ....errors import shown
-from ....nodes import wait_for_files
-from ....prompts import moves
-from ....recording import headers
-from ....recording.overrides import override
+from ...cluster.endpoint import state as endpoint_state
+from ...comfy_internals import boundary
+from ...errors import shown
+from ...nodes.nodes import wait_for_files
+from ...prompts import moves
+from ...split_model.recording import headers
+from ...split_model.recording.overrides import override
 
 _IS_LOADING = contextvars.ContextVar("distorch_remote_lora", default=False)  # No other node may get such a path.
 

@@ -16,12 +16,12 @@ from typing import Any
 import execution
 from aiohttp import web
 
+from ...scheduler import events
 from ...setup.route_table import add_route
-from ..core import events
-from . import settings
+from ...workers import settings
+from ...workers.job_data import requests
+from ...workers.planning.plans import Entry
 from .dispatcher import Dispatcher
-from .job_data import requests
-from .planning.plans import Entry
 
 MAX_ANNOUNCED_PROMPTS = 1_000_000
 

@@ -28,18 +28,18 @@ from typing import Any
 
 from ...lru import LRU
 from ...prompts import graph
-from ..core import events, queued, records
-from ..core.gpus import Household
-from ..core.options import Settings
-from ..core.placement import origins
-from ..reasons import Clause
+from ...scheduler import events, queued, records
+from ...scheduler.gpus import Household
+from ...scheduler.options import Settings
+from ...scheduler.placement import origins
+from ...scheduler.reasons import Clause
 
 Copy = Any
 Shape = tuple[str, ...]
 
-PACK = __name__[: -len("lookahead.driver.snapshots")]  # ComfyUI names it after its folder. It ends with a dot.
+PACK = __name__[: -len("executor.driver.snapshots")]  # ComfyUI names it after its folder. It ends with a dot.
 # The core looks only into the objects of these modules. Those of any other one are opaque.
-MODULES = ("lookahead.core.", "lookahead.reasons.", "prompts.", "gain.steps.")
+MODULES = ("scheduler.", "prompts.", "gain.steps.")
 ATOMS = frozenset((type(None), bool, int, float, str))
 IMMUTABLE = (Household, Settings, origins.Origin)  # The frozen classes of the package prompts are too.
 SAFETENSORS = ".safetensors"

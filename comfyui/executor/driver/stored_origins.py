@@ -8,9 +8,9 @@ from __future__ import annotations
 import secrets
 from typing import Any
 
-from ...host.json_file import JsonFile
-from ..core.placement.origins import MAX_ORIGINS, Origin, StoredOrigins
-from ..core.placement.routes import Engine
+from ...comfy_internals.host.json_file import JsonFile
+from ...scheduler.placement.origins import MAX_ORIGINS, Origin, StoredOrigins
+from ...scheduler.placement.routes import Engine
 
 FILE = JsonFile("distorch-samplings.json", "the GPUs of earlier images")
 SALT_BYTES = 16

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from ...host.json_file import JsonFile
-from ..core.timing.times import MAX_SERIES, Key, StoredTimes
+from ...comfy_internals.host.json_file import JsonFile
+from ...scheduler.timing.times import MAX_SERIES, Key, StoredTimes
 
 FILE = JsonFile("distorch-gpu-times.json", "the GPUs' times")
 MAX_VALUE = 1e6  # In seconds, or as a ratio.

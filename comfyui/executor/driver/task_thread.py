@@ -10,7 +10,7 @@ import queue
 import threading
 from collections.abc import Callable
 
-from .guard import logging_errors
+from ...workers.running.guard import logging_errors
 
 log = logging.getLogger("distorch")
 

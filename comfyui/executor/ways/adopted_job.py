@@ -9,15 +9,15 @@ import dataclasses
 from collections.abc import Collection
 from typing import Any
 
-from ....prompts.plan import NO_JOB, MissingFile
-from ...core import events
-from ...core.actions import Placement
-from ...core.placement.routes import Engine
-from ...core.queued import Inputs
-from ...core.timing.forecast import HERE
-from ...driver.dispatcher import Dispatcher
-from ...driver.job_data.preparation import JobData
-from ...outputs.tracer import Tracer
+from ...node_outputs.outputs.tracer import Tracer
+from ...prompts.plan import NO_JOB, MissingFile
+from ...scheduler import events
+from ...scheduler.actions import Placement
+from ...scheduler.placement.routes import Engine
+from ...scheduler.queued import Inputs
+from ...scheduler.timing.forecast import HERE
+from ...workers.job_data.preparation import JobData
+from ..driver.dispatcher import Dispatcher
 from ..local import Call
 from ..output_adoption import OutputAdoption
 from ..running import RunningPrompt

@@ -12,18 +12,18 @@ from typing import Any, TypeVar
 
 import comfy.model_management
 
-from ....prompts import graph
-from ....prompts.plan import Mode
-from ...calls.keys import Keys
-from ...core import actions, events
-from ...core.gpus import GPU
-from ...core.placement.routes import Engine
-from ...core.workers.job import Job
-from ...driver.dispatcher import Dispatcher
-from ...driver.hardware import memory
-from ...driver.job_data.preparation import JobData
-from ...driver.planning import files
-from ...outputs.tracer import Tracer
+from ...node_outputs.calls.keys import Keys
+from ...node_outputs.outputs.tracer import Tracer
+from ...prompts import graph
+from ...prompts.plan import Mode
+from ...scheduler import actions, events
+from ...scheduler.gpus import GPU
+from ...scheduler.placement.routes import Engine
+from ...scheduler.workers.job import Job
+from ...workers.hardware import memory
+from ...workers.job_data.preparation import JobData
+from ...workers.planning import files
+from ..driver.dispatcher import Dispatcher
 from ..early_inputs import EarlyInputs
 from ..job_reader import INTERRUPT_SECONDS
 from ..running import RunningPrompt

@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Set
 from typing import Any
 
-from ....forwards import call_cache
-from ...core import events
-from ...core.placement.routes import Engine
-from ...core.queued import Inputs
-from ...core.timing.forecast import HERE
-from ...driver.dispatcher import Dispatcher
+from ...comfy_internals.host import call_cache
+from ...scheduler import events
+from ...scheduler.placement.routes import Engine
+from ...scheduler.queued import Inputs
+from ...scheduler.timing.forecast import HERE
 from ..counting import Counter
+from ..driver.dispatcher import Dispatcher
 from ..local import Call
 from ..running import RunningPrompt
 from ..shared_steps import SharedSampling

@@ -10,17 +10,17 @@ import logging
 from collections.abc import Collection
 from typing import Any
 
-from ....endpoint import state as endpoint_state
-from ....errors import ClusterError
-from ....prompts import graph
-from ...core import events
-from ...core.actions import Placement
-from ...core.placement.routes import Cause, Engine
-from ...core.queued import Inputs
-from ...core.timing.estimates import TOGETHER
-from ...core.timing.forecast import HERE
-from ...driver.dispatcher import Dispatcher
+from ...cluster.endpoint import state as endpoint_state
+from ...errors import ClusterError
+from ...prompts import graph
+from ...scheduler import events
+from ...scheduler.actions import Placement
+from ...scheduler.placement.routes import Cause, Engine
+from ...scheduler.queued import Inputs
+from ...scheduler.timing.estimates import TOGETHER
+from ...scheduler.timing.forecast import HERE
 from .. import restart
+from ..driver.dispatcher import Dispatcher
 from ..local import Call
 from ..restart import Restart
 from ..running import RunningPrompt

@@ -12,15 +12,15 @@ from typing import Any
 
 import comfy.model_management
 
-from ....errors import ClusterError
-from ....prompts.plan import MissingFile
-from ...core import actions, events
-from ...core.placement import explanations, situations
-from ...core.placement.routes import name_place
-from ...core.queued import Inputs, Outputs
-from ...driver.dispatcher import Dispatcher
-from ...reasons import Reason
+from ...errors import ClusterError
+from ...prompts.plan import MissingFile
+from ...scheduler import actions, events
+from ...scheduler.placement import explanations, situations
+from ...scheduler.placement.routes import name_place
+from ...scheduler.queued import Inputs, Outputs
+from ...scheduler.reasons import Reason
 from .. import restart
+from ..driver.dispatcher import Dispatcher
 from ..local import Call
 from ..restart import Restart
 from ..running import RunningPrompt

@@ -1,10 +1,11 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The program of a child process. It confines itself, starts ComfyUI with launch.py, and then runs worker.py.
+"""The program of a child process. It confines itself, and then runs launch.py and worker.py of workers/child.
 
 It has the parent's flags and folders. It opens no port, database file or log file, and runs no pack's start script.
 With the arguments --guest FILE, this PC's agent has started it for another PC, and guest_setup.py makes its setup.
+The path of this file must not change: agent.direct_jobs.command and the setup's stored guest_command name it.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from collections.abc import Callable
 from typing import IO, TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from ..protocol import messages
+    from ...workers.protocol import messages
 
 GUEST_FLAG = "--guest"
 ONLY_PACKS_FLAG = "--only-packs"  # After FILE, it narrows the consent to all installed nodes to those of node packs.
@@ -111,17 +112,17 @@ def read_guest_setup(channel: Any, rules: Any, incoming: IO[bytes], offer_path: 
         raise ValueError("only distorch's agent can start a guest")
     hello, _ = channel.receive(incoming)
     rules.check_hello(hello)
-    guest_setup = load_module("distorch_guest_setup", "lookahead", "child", "guest_setup.py")
+    guest_setup = load_module("distorch_guest_setup", "workers", "child", "guest_setup.py")
     setup = guest_setup.build(offer_path, host, load_confinement().work_folder(host["scratch"]))
     guest_setup.apply_hello(setup, hello, rules.PRECISION_FLAGS)
     if setup["gpu"]:
-        load_module("distorch_gpu_choice", "lookahead", "protocol", "gpu_choice.py").select(setup["gpu"], os.environ)
+        load_module("distorch_gpu_choice", "workers", "protocol", "gpu_choice.py").select(setup["gpu"], os.environ)
     return setup
 
 
 @functools.cache
 def load_confinement() -> Any:
-    return load_module("distorch_confinement", "confinement", "__init__.py")
+    return load_module("distorch_confinement", "workers", "confinement", "__init__.py")
 
 
 def lower_priority() -> None:
@@ -201,13 +202,13 @@ def start_worker(
     if (own_failure := failed.get(setup["own_pack"])) is not None:
         raise ImportError(f"distorch's node pack {own_failure['reason']}\n{own_failure['traceback']}")
     announce("")  # a later failure is not the last pack's
-    boundary = importlib.import_module("..boundary", setup["package"])
+    boundary = importlib.import_module("..comfy_internals.boundary", setup["package"])
     boundary.require(boundary.Feature.LOOKAHEAD)  # A guest's ComfyUI may have changed since it described itself.
     if setup["gpu"]:
         launch.verify_gpu(setup)
-    module = importlib.import_module(setup["package"] + ".child.worker")
+    module = importlib.import_module("..workers.child.worker", setup["package"])
     if allows_only_packs:
-        importlib.import_module(setup["package"] + ".driver.planning.catalog").remove_code_classes()
+        importlib.import_module("..workers.planning.catalog", setup["package"]).remove_code_classes()
     if job_thread is not None:
         job_thread.allow_models([])
         job_thread.is_confined &= not gaps
@@ -227,17 +228,17 @@ def main() -> None:
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     accept_oom_kill()
     disable_power_throttling()
-    channel = load_module("distorch_channel", "lookahead", "protocol", "channel.py")
-    launch = load_module("distorch_launch", "lookahead", "child", "launch.py")
+    channel = load_module("distorch_channel", "workers", "protocol", "channel.py")
+    launch = load_module("distorch_launch", "workers", "child", "launch.py")
     incoming, outgoing = take_pipes()
     inbox: Inbox = queue.SimpleQueue()
-    sender = load_module("distorch_sender", "lookahead", "child", "sender.py").Sender(
+    sender = load_module("distorch_sender", "workers", "child", "sender.py").Sender(
         functools.partial(channel.send, outgoing)
     )
     is_guest = sys.argv[1:2] == [GUEST_FLAG]
     try:
         if is_guest:
-            rules = load_module("distorch_guest_rules", "lookahead", "protocol", "guest.py")
+            rules = load_module("distorch_guest_rules", "workers", "protocol", "guest.py")
             setup = read_guest_setup(channel, rules, incoming, sys.argv[2])
             read = functools.partial(read_as_guest, channel, rules, incoming, inbox)
         else:

@@ -20,7 +20,7 @@ import numpy as np
 import torch
 from comfy.patcher_extension import WrappersMP
 
-from ...host import merge_code, provenance, speed
+from ...comfy_internals.host import merge_code, provenance, speed
 from . import model_state, pack_code
 from .digests import RecentDigests, digest_tensor
 from .tracking import History

@@ -14,9 +14,8 @@ from typing import Any, TypedDict
 import torch
 from comfy.patcher_extension import WrappersMP
 
-from ...host import provenance
-from ...forwards.call_cache import Call
-from ...host import values
+from ...comfy_internals.host import provenance, values
+from ...comfy_internals.host.call_cache import Call
 from . import keys, model_setup, results
 from .surroundings import Surroundings
 

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Passes the calls of ComfyUI's models to forwards/call_cache.py, in ComfyUI and in a child."""
+"""Passes the calls of ComfyUI's models to comfy_internals/host/call_cache.py, in ComfyUI and in a child."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from typing import Any
 
 import nodes
 
-from ... import boundary
-from ...forwards import call_cache
+from ...comfy_internals import boundary
+from ...comfy_internals.host import call_cache
 from ...prompts import graph
 from .keys import Keys
 from .tracking import Tracker

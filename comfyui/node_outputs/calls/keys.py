@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 
 import torch
 
-from ...forwards.call_cache import Call
-from ...host import provenance, speed
+from ...comfy_internals.host import provenance, speed
+from ...comfy_internals.host.call_cache import Call
 from ...lru import LRU
 from . import model_state, pack_code
 from .description import Describer, NoKey, digest_description

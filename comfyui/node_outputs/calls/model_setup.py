@@ -16,7 +16,7 @@ from typing import Any
 
 import torch
 
-from ...host import provenance
+from ...comfy_internals.host import provenance
 
 WRAPPER_KEY = "distorch-check"
 SAMPLED_VALUES = 16  # of each tensor

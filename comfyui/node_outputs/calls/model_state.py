@@ -16,7 +16,7 @@ import comfy.model_patcher
 import torch
 from comfy_execution.graph import DynamicPrompt
 
-from ...host import provenance, speed
+from ...comfy_internals.host import provenance, speed
 
 Path = tuple[Any, ...]  # An attribute's name, followed by the keys of nested dictionaries.
 

@@ -15,7 +15,7 @@ import types
 from collections.abc import Container
 from typing import Any
 
-from ...host import provenance, speed
+from ...comfy_internals.host import provenance, speed
 
 OWN_ORIGINS = (provenance.COMFYUI, provenance.COMFYUI_NODES, provenance.DISTORCH)
 TRAINING_FILES = ("nodes_train.py",)  # The nodes of these files of comfy_extras write into weights.

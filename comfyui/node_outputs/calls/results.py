@@ -11,7 +11,7 @@ from typing import Any
 import comfy.model_management
 import torch
 
-from ...forwards.call_cache import Call
+from ...comfy_internals.host.call_cache import Call
 from . import keys
 
 # ComfyUI computes a schedule on the GPU once it has loaded the model, and a GPU rounds exp differently from a CPU.

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from ...host import provenance
+from ...comfy_internals.host import provenance
 from . import pack_code
 from .model_state import SCALARS
 

@@ -21,7 +21,7 @@ import execution
 import nodes
 import torch
 
-from ...host import provenance
+from ...comfy_internals.host import provenance
 from ...prompts import graph, moves, settings
 from . import model_state, pack_code
 from .model_state import Path

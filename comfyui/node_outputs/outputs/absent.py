@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, cast
 
-from ..core.queued import Inputs, Outputs
+from ...scheduler.queued import Inputs, Outputs
 
 
 class SkippedNode:

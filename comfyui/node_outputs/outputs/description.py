@@ -20,7 +20,7 @@ import numpy as np
 import torch
 from comfy_execution.graph import DynamicPrompt
 
-from ...host import provenance
+from ...comfy_internals.host import provenance
 from ..calls import model_state, pack_code
 from ..calls.description import COMPILE_WRAPPER, IGNORED_OPTIONS, MEMORY_MARK
 from ..calls.digests import digest_tensor

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from ...host import provenance
+from ...comfy_internals.host import provenance
 from ..calls import model_state, pack_code
 from ..calls.description import MEMORY_MARK
 

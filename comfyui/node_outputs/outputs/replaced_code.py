@@ -15,10 +15,10 @@ from typing import Any, NamedTuple
 
 import torch
 
-from ...host import provenance
+from ...comfy_internals.host import provenance
 from ...prompts import graph
+from ...scheduler.retries.proofs import Replacements
 from ..calls import model_state, pack_code
-from ..core.retries.proofs import Replacements
 
 SEARCHED_MODULES = ("comfy.", "comfy_extras.", "torch.nn.functional", "torch.nn.modules.")
 # These choose devices or read files. Packs that a child never imports replace them too.

@@ -11,11 +11,11 @@ from typing import Any, TypedDict
 import numpy as np
 import torch
 
-from ...host.file_stamps import Stamps
+from ...comfy_internals.host.file_stamps import Stamps
 from ...prompts.graph import Link
+from ...scheduler.queued import Inputs
 from ..calls import results as call_results
 from ..calls.first_steps import FirstSteps
-from ..core.queued import Inputs
 from ..variables.usage import Usage
 from . import absent, lineage, tracer
 from .lineage import Traced

@@ -20,11 +20,11 @@ from typing import Any, NamedTuple
 import execution
 import torch
 
-from ...host import values
+from ...comfy_internals.host import values
 from ...prompts import graph, settings
+from ...scheduler.queued import Inputs, Outputs
 from ..calls import model_state, pack_code, tracking
 from ..calls.keys import Keys
-from ..core.queued import Inputs, Outputs
 from ..variables.usage import OwnVariables
 from . import absent, description, lineage, model_changes
 from .description import Describer, ReceivedModels

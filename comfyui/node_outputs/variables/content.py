@@ -26,7 +26,7 @@ import folder_paths
 import numpy as np
 import torch
 
-from ...host import provenance
+from ...comfy_internals.host import provenance
 from ..calls import model_state
 from ..calls.digests import digest_tensor
 from . import labels, memos

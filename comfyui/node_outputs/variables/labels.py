@@ -19,7 +19,7 @@ from typing import Any
 import folder_paths
 import nodes
 
-from ...host import provenance
+from ...comfy_internals.host import provenance
 from ..calls import surroundings
 
 NODE = "self"  # The root of the running node's object.

@@ -12,7 +12,7 @@ import os
 from collections.abc import Callable, Hashable, Iterable
 from typing import Any
 
-from ...host.file_stamps import MODEL_FILE, Stamps
+from ...comfy_internals.host.file_stamps import MODEL_FILE, Stamps
 
 MAX_NAME_CHARACTERS = 1024
 

@@ -15,7 +15,7 @@ import weakref
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
-from ...host import file_stamps
+from ...comfy_internals.host import file_stamps
 from . import loaded_models
 
 

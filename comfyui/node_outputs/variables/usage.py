@@ -13,7 +13,7 @@ from typing import Any, TypedDict
 import numpy as np
 import torch
 
-from ...host import values
+from ...comfy_internals.host import values
 from . import content, environment, labels, loaded_models, model_caches
 from .assignments import Assignments
 from .model_ages import ModelAges

@@ -12,8 +12,8 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
-from ...host import provenance
-from ...host.file_stamps import Stamps
+from ...comfy_internals.host import provenance
+from ...comfy_internals.host.file_stamps import Stamps
 from . import content, environment, labels, loaded_models, model_caches, tracing, usage
 from .accesses import Accesses, Program, Variable, explain_failure
 from .loaded_models import LoadedModels

@@ -9,7 +9,7 @@ import collections
 from collections.abc import Collection
 from typing import NamedTuple
 
-from ....prompts.plan import Mode, Plan
+from ...prompts.plan import Mode, Plan
 from ..queued import Queued
 from ..state import State
 from ..timing import route_times

@@ -5,12 +5,12 @@
 
 from __future__ import annotations
 
-from ....prompts.graph import Link
-from ....prompts.plan import NO_JOB
-from ...reasons import Reason
+from ...prompts.graph import Link
+from ...prompts.plan import NO_JOB
 from .. import events
 from ..actions import Choice, Decision
 from ..queued import EVERY_GPU, Running, list_held
+from ..reasons import Reason
 from ..retries import backoffs, stalls
 from ..state import State
 from ..workers import jobs, ownership

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ....prompts.plan import Mode, Plan
-from ...reasons import Reason
+from ...prompts.plan import Mode, Plan
 from .. import options, records
 from ..events import PromptEnded
 from ..queued import EVERY_GPU, Queued, Running
+from ..reasons import Reason
 from ..retries import backoffs
 from ..state import State
 from ..timing.forecast import HERE

@@ -12,10 +12,10 @@ from __future__ import annotations
 import dataclasses
 from typing import TYPE_CHECKING
 
-from ....prompts.plan import JobPlan, Mode, Plan, SplitPlan, WorkerKind
-from ....prompts.refusals import Refusal
-from ...reasons import Clause, Reason
+from ...prompts.plan import JobPlan, Mode, Plan, SplitPlan, WorkerKind
+from ...prompts.refusals import Refusal
 from ..queued import Queued
+from ..reasons import Clause, Reason
 from ..retries import backoffs
 from ..timing.estimates import TOGETHER, Estimates
 from ..timing.forecast import HERE

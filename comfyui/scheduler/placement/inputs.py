@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Container
 
-from ...reasons import Reason
 from ..queued import Queued
+from ..reasons import Reason
 from ..retries.backoffs import Attempt
 from ..state import State
 from . import choices, outlook, schedule

@@ -12,9 +12,9 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
-from ....lru import LRU
-from ....prompts import graph
-from ....prompts.plan import Plan
+from ...lru import LRU
+from ...prompts import graph
+from ...prompts.plan import Plan
 from ..gpus import Household
 from ..timing.estimates import TOGETHER
 from ..timing.forecast import HERE

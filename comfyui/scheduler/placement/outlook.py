@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from ....prompts.plan import Plan
+from ...prompts.plan import Plan
 from ..queued import Queued
 from ..retries import stalls
 from ..retries.backoffs import Attempt, Scope

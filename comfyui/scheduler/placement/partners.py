@@ -10,12 +10,12 @@ from __future__ import annotations
 
 import dataclasses
 
-from ....prompts import graph
-from ....prompts.plan import INPUT_NODE, NO_JOB, Cut, JobPlan, make_stand_in
-from ...reasons import Reason
+from ...prompts import graph
+from ...prompts.plan import INPUT_NODE, NO_JOB, Cut, JobPlan, make_stand_in
 from .. import events
 from ..actions import Choice, Decision
 from ..queued import Running, list_held
+from ..reasons import Reason
 from ..retries import backoffs, stalls
 from ..state import State
 from ..timing.forecast import HERE

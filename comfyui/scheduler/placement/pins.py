@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from ....prompts import graph
-from ....prompts.plan import Plan
-from ...reasons import Reason
+from ...prompts import graph
+from ...prompts.plan import Plan
 from .. import options
 from ..gpus import Household
 from ..options import Settings
 from ..queued import Queued
+from ..reasons import Reason
 from ..timing.estimates import TOGETHER
 from ..timing.forecast import HERE
 from . import origins

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import dataclasses
 
-from ....prompts.plan import Mode, Plan
-from ....prompts.sharing import Sharing
-from ...reasons import Reason
+from ...prompts.plan import Mode, Plan
+from ...prompts.sharing import Sharing
 from .. import events
 from ..actions import Placed, Placement
 from ..gpus import Household
 from ..queued import Running
+from ..reasons import Reason
 from ..state import State
 from ..timing import route_times
 from ..workers.job import Job

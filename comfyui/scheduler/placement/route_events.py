@@ -8,12 +8,12 @@ from __future__ import annotations
 import dataclasses
 import math
 
-from ....prompts import graph
-from ....prompts.plan import Mode, Plan
-from ...reasons import Reason
+from ...prompts import graph
+from ...prompts.plan import Mode, Plan
 from .. import events, options
 from ..actions import Choice, Decision, Refusal, RouteChosen, SaveOrigins
 from ..queued import Queued, Running
+from ..reasons import Reason
 from ..retries import backoffs
 from ..state import State
 from ..timing import route_times

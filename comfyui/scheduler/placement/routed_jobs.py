@@ -5,9 +5,9 @@
 
 from __future__ import annotations
 
-from ...reasons import Reason
 from ..actions import Choice, Decision
 from ..queued import Running
+from ..reasons import Reason
 from ..retries import stalls
 from ..state import State
 from ..timing.forecast import HERE

@@ -14,7 +14,7 @@ import math
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from ...reasons import Clause, Reason
+from ..reasons import Clause, Reason
 from ..timing.estimates import TOGETHER
 from ..timing.forecast import HERE
 from .division import Partner

@@ -12,8 +12,8 @@ import statistics
 from collections.abc import Hashable, Mapping
 from typing import NamedTuple
 
-from ....lru import LRU
-from ....prompts.plan import Plan
+from ...lru import LRU
+from ...prompts.plan import Plan
 from ..timing.estimates import Estimates, Subject
 from ..timing.pace import Loaded
 from .routes import MAX_REPAYING_PROMPTS, GroupDoubt

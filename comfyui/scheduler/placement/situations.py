@@ -8,10 +8,10 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 
-from ....prompts.plan import Plan
-from ...reasons import Clause, Reason
+from ...prompts.plan import Plan
 from .. import options
 from ..queued import Queued
+from ..reasons import Clause, Reason
 from ..retries import backoffs
 from ..state import State
 from ..timing import route_times

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import dataclasses
 
-from ....lru import LRU
-from ....prompts import graph
-from ....prompts.plan import Mode, Plan
-from ...reasons import Reason
+from ...lru import LRU
+from ...prompts import graph
+from ...prompts.plan import Mode, Plan
 from ..actions import Outbox
+from ..reasons import Reason
 from ..retries import backoffs
 from ..retries.backoffs import Attempt, Backoffs, Scope
 from ..workers.job import Job

@@ -5,10 +5,10 @@
 
 from __future__ import annotations
 
-from ....prompts.plan import Mode
-from ...reasons import Reason
+from ...prompts.plan import Mode
 from ..actions import Choice, Decision
 from ..queued import Running
+from ..reasons import Reason
 from ..retries import stalls
 from ..state import State
 from ..timing.forecast import HERE

@@ -10,8 +10,8 @@ import math
 from collections.abc import Callable, Hashable
 from typing import NamedTuple
 
-from ....lru import LRU
-from ....prompts.plan import Plan
+from ...lru import LRU
+from ...prompts.plan import Plan
 from . import failures
 from .failures import Failure
 

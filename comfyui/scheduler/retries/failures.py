@@ -11,7 +11,7 @@ import re
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from ....prompts.graph import Prompt
+from ...prompts.graph import Prompt
 
 MAX_KEPT = 40
 MAX_FRAMES = 40

@@ -12,9 +12,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from ....prompts import graph
-from ....prompts.plan import Plan, WorkerKind
-from ....prompts.sockets import TENSOR_TYPES
+from ...prompts import graph
+from ...prompts.plan import Plan, WorkerKind
+from ...prompts.sockets import TENSOR_TYPES
 from ..gpus import GPU, Identity
 from ..options import Permissions
 from ..workers.job import Reference

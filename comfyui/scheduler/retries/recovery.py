@@ -5,12 +5,12 @@
 
 from __future__ import annotations
 
-from ...reasons import Reason
 from .. import events
 from ..actions import Choice, ComputeInputs, Decision, Placed, Refusal, Reply, RouteChosen, TickAfter, TickSoon
 from ..placement import partners, placements
 from ..placement.routes import Route
 from ..queued import Running
+from ..reasons import Reason
 from ..state import State
 from ..timing.forecast import HERE
 from ..timing.pace import Pace

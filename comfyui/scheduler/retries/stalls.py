@@ -14,11 +14,11 @@ from __future__ import annotations
 import enum
 from collections.abc import Mapping
 
-from ....prompts.plan import Plan
-from ...reasons import Reason
+from ...prompts.plan import Plan
 from ..events import ChildStatus
 from ..placement.routes import Cause
 from ..queued import EVERY_GPU, Running
+from ..reasons import Reason
 from ..state import State
 from ..timing.forecast import HERE
 from ..timing.pace import Change, Pace

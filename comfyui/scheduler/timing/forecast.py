@@ -16,8 +16,8 @@ import functools
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from ....lru import LRU
-from ....prompts.plan import Mode, Plan
+from ...lru import LRU
+from ...prompts.plan import Mode, Plan
 from .pace import Change, Pace, SamplerTime
 from .times import Key, Series, StoredTimes, Times
 

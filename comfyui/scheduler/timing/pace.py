@@ -9,8 +9,8 @@ import enum
 import statistics
 from typing import NamedTuple
 
-from ....gain.steps import StepTimer
-from ....prompts.plan import Plan
+from ...gain.steps import StepTimer
+from ...prompts.plan import Plan
 
 MIN_TIMED_STEPS = 2  # From so many on, one slow step cannot decide the median.
 

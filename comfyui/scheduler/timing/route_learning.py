@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import dataclasses
 
-from ....prompts.plan import Mode
-from ...reasons import Reason
+from ...prompts.plan import Mode
 from .. import events
 from ..placement import origins, situations
 from ..placement.routes import Cause, Engine, name_place
 from ..queued import Running
+from ..reasons import Reason
 from ..retries import backoffs, failures
 from ..retries.backoffs import Attempt, Scope
 from ..state import State

@@ -13,7 +13,7 @@ import math
 import statistics
 from collections.abc import Hashable
 
-from ....prompts.plan import Mode, Plan
+from ...prompts.plan import Mode, Plan
 from ..actions import ReadEstimates
 from ..placement import schedule
 from ..placement.routes import MIN_SAVED_SECONDS, MIN_SHARED_SPEEDUP, MIN_SPEEDUP, Engine, Timing

@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable, Mapping
 from typing import NamedTuple, cast
 
-from ....lru import LRU
+from ...lru import LRU
 
 MAX_SERIES = 4000
 

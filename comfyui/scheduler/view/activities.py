@@ -11,14 +11,14 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from ...prompts.plan import Plan
-from ..core.placement import outlook
-from ..core.queued import Queued, Running
-from ..core.retries import stalls
-from ..core.state import State
-from ..core.timing.estimates import TOGETHER
-from ..core.timing.forecast import HERE
-from ..core.timing.pace import Change, Pace
-from ..core.workers.job import Job, Purpose
+from ..placement import outlook
+from ..queued import Queued, Running
+from ..retries import stalls
+from ..state import State
+from ..timing.estimates import TOGETHER
+from ..timing.forecast import HERE
+from ..timing.pace import Change, Pace
+from ..workers.job import Job, Purpose
 
 
 class Kind(str, enum.Enum):

@@ -9,14 +9,14 @@ from collections.abc import Iterable
 from typing import Any
 
 from ...sentences import capitalise
-from ..core.gpus import GPU, find_node
-from ..core.placement.routes import Engine
-from ..core.retries import backoffs, failures, proofs, stalls
-from ..core.retries.backoffs import Attempt, Scope
-from ..core.retries.failures import Failure
-from ..core.state import State
-from ..core.workers import checks
+from ..gpus import GPU, find_node
+from ..placement.routes import Engine
 from ..reasons import Reason
+from ..retries import backoffs, failures, proofs, stalls
+from ..retries.backoffs import Attempt, Scope
+from ..retries.failures import Failure
+from ..state import State
+from ..workers import checks
 from . import activities
 
 READY = "ready"

@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from ..core.gpus import GPU, SWITCHED_OFF
-from ..core.placement import outlook
-from ..core.placement.explanations import find_idle_reason
-from ..core.queued import Queued
-from ..core.records import Record
-from ..core.retries import backoffs, stalls
-from ..core.state import State
+from ..gpus import GPU, SWITCHED_OFF
+from ..placement import outlook
+from ..placement.explanations import find_idle_reason
+from ..queued import Queued
 from ..reasons import Clause, Reason
+from ..records import Record
+from ..retries import backoffs, stalls
+from ..state import State
 from . import activities, health, packs, route_view
 
 MAX_RECORDS = 10  # The tab shows so many.

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Container
 from typing import Any
 
-from ..core.options import Imports
+from ..options import Imports
 
 GAPS = {"write": "write files", "connection": "open connections", "program": "start programs"}
 

@@ -9,15 +9,15 @@ from typing import Any
 
 from ...prompts.plan import Mode, Plan
 from ...sentences import join_gpus
-from ..core import options, recording
-from ..core.placement import pins, routes, situations
-from ..core.placement.routes import Cause, Route, Timing
-from ..core.queued import Queued
-from ..core.state import State
-from ..core.timing import route_times
-from ..core.timing.estimates import TOGETHER
-from ..core.timing.forecast import HERE
+from .. import options, recording
+from ..placement import pins, routes, situations
+from ..placement.routes import Cause, Route, Timing
+from ..queued import Queued
 from ..reasons import Reason
+from ..state import State
+from ..timing import route_times
+from ..timing.estimates import TOGETHER
+from ..timing.forecast import HERE
 from . import health
 
 

@@ -12,19 +12,18 @@ the jobs of preloads.py.
 
 from __future__ import annotations
 
-from ....prompts.plan import Cut, Plan
-from ...reasons import Reason
+from ...prompts.plan import Cut, Plan
 from .. import events
 from ..actions import FailCheck
 from ..gpus import GPU
 from ..placement import filters
 from ..queued import Queued, list_held
+from ..reasons import Reason
 from ..retries import backoffs, failures, proofs
 from ..retries.backoffs import Attempt, Scope
-from ..workers.job import Reference
 from ..state import State
 from . import jobs
-from .job import Job, Phase, Purpose
+from .job import Job, Phase, Purpose, Reference
 
 SPOT_CHECK_SECONDS = 3600.0  # For a PC to copy and load a workflow's files, and make its first steps.
 

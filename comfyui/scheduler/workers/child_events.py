@@ -8,9 +8,9 @@ from __future__ import annotations
 import dataclasses
 import textwrap
 
-from ...reasons import Reason
 from .. import events
 from ..queued import Running
+from ..reasons import Reason
 from ..retries import backoffs, failures, stalls
 from ..state import State
 from ..timing.pace import Loaded

@@ -9,8 +9,8 @@ import dataclasses
 import enum
 from typing import TYPE_CHECKING
 
-from ....prompts.graph import Link, ancestors
-from ....prompts.plan import NO_JOB, Cut, JobPlan, Plan, WorkerKind
+from ...prompts.graph import Link, ancestors
+from ...prompts.plan import NO_JOB, Cut, JobPlan, Plan, WorkerKind
 from ..retries.failures import Failure
 from ..timing.pace import Pace
 

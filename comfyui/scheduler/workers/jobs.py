@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ....prompts import graph
-from ....prompts.plan import Cut, Plan, WorkerKind
-from ....sentences import capitalise
-from ...reasons import Clause, Reason
+from ...prompts import graph
+from ...prompts.plan import Cut, Plan, WorkerKind
+from ...sentences import capitalise
 from ..actions import DiscardJob, PrepareJob, Topic
 from ..queued import Held, Queued
+from ..reasons import Clause, Reason
 from ..retries import backoffs, failures, stalls
 from ..retries.backoffs import Attempt, Scope
 from ..state import State

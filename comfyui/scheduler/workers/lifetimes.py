@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from ....prompts.plan import Mode
+from ...prompts.plan import Mode
 from .. import events, options
 from ..placement import schedule
 from ..retries import failures

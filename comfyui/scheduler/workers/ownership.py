@@ -10,7 +10,7 @@ worker.py has the stages through which it passes.
 
 from __future__ import annotations
 
-from ....prompts.plan import Mode, find_cluster_node
+from ...prompts.plan import Mode, find_cluster_node
 from .. import events
 from ..actions import Choice, Decision, FreeGPU, ReleaseGuest, UnloadChild
 from ..gpus import GPU

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import math
 
-from ....prompts.plan import NO_JOB
-from ....prompts.refusals import Obstacle
-from ...reasons import Reason
+from ...prompts.plan import NO_JOB
+from ...prompts.refusals import Obstacle
 from .. import events
 from ..actions import FollowCopies, FreeCluster, FreeGPU, SaveTimes, SharePinnedRAM, TickAfter
 from ..gpus import GPU
 from ..placement import choices, inputs, route_events
+from ..reasons import Reason
 from ..retries import backoffs, stalls
 from ..state import State
 from ..timing.pace import Loaded

@@ -10,7 +10,6 @@ import enum
 import itertools
 from typing import NamedTuple
 
-from ...reasons import Reason
 from ..actions import (
     CancelJob,
     CloseGuest,
@@ -25,6 +24,7 @@ from ..actions import (
 )
 from ..events import ChildStatus
 from ..gpus import GPU
+from ..reasons import Reason
 from ..retries import backoffs, failures
 from ..retries.backoffs import Attempt, Backoffs, Scope
 from ..retries.failures import Failure

@@ -5,8 +5,8 @@
 
 from __future__ import annotations
 
-from ....prompts import graph, settings
-from ....prompts.plan import PRELOAD_NODE, Cut, JobPlan, Plan, make_stand_in
+from ...prompts import graph, settings
+from ...prompts.plan import PRELOAD_NODE, Cut, JobPlan, Plan, make_stand_in
 from ..placement import filters, situations
 from ..queued import Queued
 from ..state import State

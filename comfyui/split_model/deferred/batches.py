@@ -21,10 +21,10 @@ import comfy.samplers
 import torch
 from comfy.patcher_extension import CallbacksMP, WrappersMP
 
+from ...comfy_internals.host.provenance import OWN_WRAPPER, is_comfyui_code
 from .. import remote
 from ..forwards import model_calls, runs
 from ..forwards.model_calls import ModelCall
-from ..host.provenance import OWN_WRAPPER, is_comfyui_code
 from ..recording.deployment import Deployment
 from ..sampling import forms, known_code
 from . import arguments, pacing

@@ -16,8 +16,8 @@ from typing import Any
 
 import torch
 
-from .. import boundary
-from ..host.provenance import is_comfyui_code
+from ...comfy_internals import boundary
+from ...comfy_internals.host.provenance import is_comfyui_code
 from ..recording.deployment import Deployment
 from ..recording.overrides import override
 from ..sampling import known_code

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from ..cluster import Target
+from ...cluster.cluster import Target
 from ..forwards import replicas
 
 FORWARDS_PER_REPLICA = 2  # one is computed while the other is recorded or transferred

@@ -18,10 +18,11 @@ import comfy.samplers
 import torch
 from comfy.patcher_extension import WrappersMP
 
-from .. import boundary, refuse
-from ..errors import shown
-from ..host import easycache, provenance
-from ..host.provenance import is_comfyui_code
+from ...comfy_internals import boundary
+from ...comfy_internals.host import easycache, provenance
+from ...comfy_internals.host.provenance import is_comfyui_code
+from ...errors import shown
+from .. import refuse
 from ..sampling import batching, forms, known_code
 from ..sampling.step_pairs import PAIR, Point
 from . import batches

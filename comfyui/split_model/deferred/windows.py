@@ -16,9 +16,10 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from .. import boundary, recording
-from ..errors import shown
-from ..host.provenance import is_comfyui_code
+from ...comfy_internals import boundary
+from ...comfy_internals.host.provenance import is_comfyui_code
+from ...errors import shown
+from .. import recording
 from ..recording.overrides import override_method
 from ..sampling import forms, known_code
 from . import batches

@@ -21,10 +21,10 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from .. import late
-from ..endpoint import coded_state
-from ..endpoint import state as endpoint_state
-from ..gain import timing, wording
+from ...cluster import late
+from ...cluster.endpoint import coded_state
+from ...cluster.endpoint import state as endpoint_state
+from ...gain import timing, wording
 
 DEPENDS_ON_SHARES = re.compile(r"/(tokens|shards)\d")  # It matches such numerics classes.
 

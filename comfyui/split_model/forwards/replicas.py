@@ -22,14 +22,14 @@ import weakref
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from ..client import Call
-from ..errors import ClusterError
-from ..lru import LRU
-from ..wire import Malformed
+from ...cluster.client import Call
+from ...errors import ClusterError
+from ...lru import LRU
+from ...wire import Malformed
 from . import state as forwards_state
 
 if TYPE_CHECKING:
-    from ..cluster import Cluster, Target
+    from ...cluster.cluster import Cluster, Target
 
 log = logging.getLogger("distorch")
 

@@ -17,13 +17,14 @@ from typing import Any
 import comfy.model_management
 import torch
 
-from .. import cluster as clusters
-from .. import late, wire
-from ..client import PATIENCE_SECONDS, Call, Client
-from ..endpoint import outage
-from ..endpoint import state as endpoint_state
-from ..errors import Cancelled, ClusterError, Unreachable
-from ..host import interrupt, speed
+from ... import wire
+from ...cluster import cluster as clusters
+from ...cluster import late
+from ...cluster.client import PATIENCE_SECONDS, Call, Client
+from ...cluster.endpoint import outage
+from ...cluster.endpoint import state as endpoint_state
+from ...comfy_internals.host import interrupt, speed
+from ...errors import Cancelled, ClusterError, Unreachable
 from . import outcome, replicas
 
 DEADLINE_SECONDS = 300.0  # without progress, plus ten times the forecast. A new plan may have to load meanwhile.

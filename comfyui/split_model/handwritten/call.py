@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from .. import cluster
+from ...cluster import cluster
 from ..forwards.model_calls import ModelCall
 
 if TYPE_CHECKING:

@@ -16,11 +16,11 @@ from typing import Any
 
 import torch
 
+from ...cluster.endpoint.causal_loading import STATE
+from ...comfy_internals.host import conversion
+from ...errors import ClusterError
 from .. import refuse
-from ..endpoint.causal_loading import STATE
-from ..errors import ClusterError
 from ..forwards.runs import Run, gather
-from ..host import conversion
 from ..remote import Forward, RemoteModel, Row
 
 SAMPLER = "sample_ar_video"

@@ -14,8 +14,8 @@ from typing import Any
 import comfy.conds
 import torch
 
+from ...errors import ClusterError
 from .. import refuse
-from ..errors import ClusterError
 
 CONNECTED = "connected_context"  # LTX-2's input for text that has passed the connectors
 CONNECTED_FLAG = "distorch_connected_text"  # the condition that marks such text

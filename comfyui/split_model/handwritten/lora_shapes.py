@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from ...comfy_internals.host.merge_code import ADAPTER_WEIGHTS
 from .. import inside, lora
-from ..host.merge_code import ADAPTER_WEIGHTS
 
 if TYPE_CHECKING:
     from ..remote import RemoteModel

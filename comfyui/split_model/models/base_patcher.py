@@ -13,8 +13,8 @@ from typing import Any
 import comfy.model_patcher
 import torch
 
+from ...errors import shown
 from .. import refuse
-from ..errors import shown
 from ..recording import calls
 from ..weights import exporting
 from ..weights import state as weights_state

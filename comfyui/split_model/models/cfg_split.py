@@ -9,7 +9,7 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
-from .. import boundary
+from ...comfy_internals import boundary
 from ..recording.overrides import override
 from .base_patcher import ClusterPatcher
 

@@ -13,12 +13,12 @@ import comfy.model_detection
 import comfy.model_management
 import torch
 
+from ...cluster.client import Call
+from ...cluster.cluster import MODEL_FOLDERS, Cluster, Target
+from ...cluster.endpoint import causal_loading, coded_state, exclusion, precision
+from ...cluster.endpoint import state as endpoint_state
+from ...errors import ClusterError, Unreachable
 from .. import inside, patcher
-from ..client import Call
-from ..cluster import MODEL_FOLDERS, Cluster, Target
-from ..endpoint import causal_loading, coded_state, exclusion, precision
-from ..endpoint import state as endpoint_state
-from ..errors import ClusterError, Unreachable
 from ..handwritten import lookalikes
 from ..handwritten.causal import CausalModel
 from ..recording import headers, loading

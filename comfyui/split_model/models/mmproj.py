@@ -15,9 +15,10 @@ from typing import Any
 import folder_paths
 import torch
 
-from .. import recording, same
-from ..cluster import Cluster
-from ..errors import ClusterError
+from ...cluster import same
+from ...cluster.cluster import Cluster
+from ...errors import ClusterError
+from .. import recording
 from ..recording import gguf_encoders, headers
 
 log = logging.getLogger("distorch")

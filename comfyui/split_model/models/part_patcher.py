@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from ..errors import shown
+from ...errors import shown
 from ..weights.merging import Merger
 from . import vae_batches
 from .base_patcher import ClusterPatcher

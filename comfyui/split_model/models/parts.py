@@ -16,12 +16,11 @@ from typing import Any
 import comfy.model_management
 import torch
 
+from ...comfy_internals.host import call_cache, entries
+from ...comfy_internals.host.entries import Runner
+from ...errors import NeedsLocalModel, for_comfyui, shown
 from .. import recording
 from ..deferred import loops, prefetch
-from ..errors import NeedsLocalModel, for_comfyui, shown
-from ..forwards import call_cache
-from ..host import entries
-from ..host.entries import Runner
 from ..recording import loading
 from ..recording.deployment import Deployment, NoRoom
 from ..weights import merging

@@ -12,7 +12,7 @@ from collections.abc import Callable, Hashable
 
 import torch
 
-from ..lru import LRU
+from ...lru import LRU
 from . import calls
 from .graph import Graph
 

@@ -14,7 +14,7 @@ from typing import Any, cast
 
 import torch
 
-from .. import wire
+from ... import wire
 from ..forwards import model_calls
 from . import calls, recorder, tensors
 from . import state as recording_state

@@ -17,10 +17,10 @@ from typing import Any
 import comfy.model_management
 import torch
 
-from .. import wire
-from ..client import Call, Client, digest
-from ..endpoint import uploads
-from ..lru import LRU
+from ... import wire
+from ...cluster.client import Call, Client, digest
+from ...cluster.endpoint import uploads
+from ...lru import LRU
 from . import api, calls
 from . import state as recording_state
 from .ahead import is_equal

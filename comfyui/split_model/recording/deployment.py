@@ -16,15 +16,15 @@ from typing import Any
 import comfy.model_management
 import torch
 
-from .. import sharing
-from ..client import Call
-from ..cluster import Target
-from ..endpoint import state as endpoint_state
-from ..endpoint import uploads
-from ..errors import Cancelled, ClusterError
+from ...cluster import sharing
+from ...cluster.client import Call
+from ...cluster.cluster import Target
+from ...cluster.endpoint import state as endpoint_state
+from ...cluster.endpoint import uploads
+from ...comfy_internals.host import interrupt
+from ...errors import Cancelled, ClusterError
+from ...lru import LRU
 from ..forwards import runs
-from ..host import interrupt
-from ..lru import LRU
 from . import blobs, pack_weights
 from . import state as recording_state
 from .ahead import FirstStepPredictor, Prediction, Predictor

@@ -17,7 +17,7 @@ from collections.abc import Hashable, Iterable, Iterator
 
 import torch
 
-from .. import boundary
+from ...comfy_internals import boundary
 from . import state as recording_state
 from .calls import CPU
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from ..endpoint import exclusion
+from ...cluster.endpoint import exclusion
 
 HALVES = {"f16": torch.float16, "bf16": torch.bfloat16}
 

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 import torch
 
-from .. import wire
+from ... import wire
 from .api import redeclare
 from .graph import Weight
 from .headers import File

@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from ..errors import ClusterError
+from ...errors import ClusterError
 
 # llama.cpp's tensor names and Hugging Face's. N stands for a block's number.
 T5_NAMES = {

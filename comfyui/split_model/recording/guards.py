@@ -17,8 +17,8 @@ from typing import Any, NamedTuple
 
 import torch
 
-from ..host import provenance
-from ..lru import LRU
+from ...comfy_internals.host import provenance
+from ...lru import LRU
 from .graph import Value
 from .tensors import Remote, root_of
 

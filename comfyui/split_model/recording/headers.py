@@ -15,12 +15,13 @@ from typing import Any
 import comfy.model_management
 import torch
 
-from .. import recording, wire
-from ..client import PATIENCE_SECONDS
-from ..cluster import Cluster, memory_size
-from ..endpoint import downloads
-from ..endpoint.meter import Meter
-from ..errors import ClusterError
+from ... import wire
+from ...cluster.client import PATIENCE_SECONDS
+from ...cluster.cluster import Cluster, memory_size
+from ...cluster.endpoint import downloads
+from ...cluster.endpoint.meter import Meter
+from ...errors import ClusterError
+from .. import recording
 from . import blobs, gguf_encoders
 from .api import WEIGHT_DTYPES
 

@@ -22,10 +22,11 @@ from typing import Any
 
 import torch
 
-from .. import boundary, recording
-from ..cluster import Cluster
-from ..endpoint import outage
-from ..host import provenance
+from ...cluster.cluster import Cluster
+from ...cluster.endpoint import outage
+from ...comfy_internals import boundary
+from ...comfy_internals.host import provenance
+from .. import recording
 from . import dtypes, reuse
 from . import state as recording_state
 from .headers import File, Reader, path

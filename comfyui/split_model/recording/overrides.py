@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from .. import boundary
+from ...comfy_internals import boundary
 from . import state as recording_state
 
 Predicate = Callable[[], bool]

@@ -22,8 +22,8 @@ from typing import Any, NamedTuple
 
 import torch
 
-from .. import wire
-from ..endpoint import uploads
+from ... import wire
+from ...cluster.endpoint import uploads
 from . import blobs, calls, checksums, dirty_flags, snapshots
 from . import state as recording_state
 from .calls import Call

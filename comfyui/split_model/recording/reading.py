@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 import torch
 
-from ..lru import LRU
+from ...lru import LRU
 from . import calls, graph
 from . import state as recording_state
 from .calls import TensorType

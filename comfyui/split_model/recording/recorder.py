@@ -22,7 +22,7 @@ from typing import Any, Protocol
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from .. import boundary
+from ...comfy_internals import boundary
 from ..forwards.model_calls import ModelCall
 from . import calls, graph, masks, reading, rewrites
 from . import state as recording_state

@@ -14,13 +14,13 @@ from types import FrameType
 
 import torch
 
-from ..errors import TYPE_NAMES, NeedsLocalModel
-from ..host import culprit, provenance
+from ...comfy_internals.host import culprit, provenance
+from ...errors import TYPE_NAMES, NeedsLocalModel
 
-_PACK = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+_PACK = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 _TORCH = os.path.dirname(torch.__file__) + os.sep
-_PACKAGES = [os.path.join(_PACK, module.name) for module in pkgutil.iter_modules([_PACK]) if module.ispkg]
-_OWN_FOLDERS = {_PACK, *_PACKAGES, os.path.dirname(traceback.__file__)}
+_PACKAGES = tuple(os.path.join(_PACK, module.name, "") for module in pkgutil.iter_modules([_PACK]) if module.ispkg)
+_OWN_FOLDERS = {_PACK, os.path.dirname(traceback.__file__)}
 _FIX = "remove the node that does this, or load the model with ComfyUI's own loader"
 
 
@@ -47,4 +47,5 @@ def _find_caller(frames: Iterable[tuple[FrameType, int]]) -> str:
 
 def _is_foreign(path: str) -> bool:
     is_library = path.startswith((_TORCH, "<frozen")) or provenance.is_standard_file(path)
-    return not is_library and os.path.dirname(os.path.abspath(path)) not in _OWN_FOLDERS
+    path = os.path.abspath(path)
+    return not (is_library or path.startswith(_PACKAGES) or os.path.dirname(path) in _OWN_FOLDERS)

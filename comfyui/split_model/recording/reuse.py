@@ -19,7 +19,7 @@ from typing import Any
 
 import torch
 
-from .. import boundary
+from ...comfy_internals import boundary
 from . import guards
 from . import state as recording_state
 from .capture import Capture, Replay

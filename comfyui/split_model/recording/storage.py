@@ -18,8 +18,8 @@ from typing import Any
 import folder_paths
 import torch
 
-from .. import wire
-from ..errors import ClusterError
+from ... import wire
+from ...errors import ClusterError
 from .api import redeclare
 from .graph import Weight
 from .headers import CHECKPOINT_PREFIX, QUANTISATION_METADATA, File

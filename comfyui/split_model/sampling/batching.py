@@ -18,11 +18,11 @@ import comfy.model_management
 import torch
 from comfy.patcher_extension import WrappersMP
 
+from ...comfy_internals.host import easycache, interrupt, provenance
+from ...errors import shown
 from .. import recording, refuse
-from ..errors import shown
 from ..forwards import model_calls, replicas
 from ..forwards.runs import Run
-from ..host import easycache, interrupt, provenance
 from ..recording.deployment import Deployment
 from ..remote import RemoteModel
 from . import forms, hook_conditions, known_code, rows

@@ -18,12 +18,12 @@ from typing import Any
 
 import torch
 
+from ...cluster.endpoint import outage
+from ...comfy_internals.host import entries, provenance, speed
+from ...errors import ClusterError, NeedsLocalModel, shown
 from .. import inside, recording, refuse
-from ..endpoint import outage
-from ..errors import ClusterError, NeedsLocalModel, shown
 from ..forwards.runs import Run
 from ..handwritten import inputs
-from ..host import entries, provenance, speed
 from ..recording.deployment import Deployment, NoRoom
 from ..recording.tensors import map_tensors
 from ..remote import RemoteModel, find_patcher, is_patched, not_compiled

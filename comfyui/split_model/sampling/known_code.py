@@ -20,8 +20,9 @@ import comfy.samplers
 import torch
 from comfy.patcher_extension import WrappersMP
 
-from .. import boundary, refuse
-from ..host import entries, provenance
+from ...comfy_internals import boundary
+from ...comfy_internals.host import entries, provenance
+from .. import refuse
 from . import forms
 from . import state as sampling_state
 

@@ -15,8 +15,8 @@ from typing import Any
 
 import torch
 
+from ...errors import ClusterError, NeedsLocalModel
 from .. import recording, refuse
-from ..errors import ClusterError, NeedsLocalModel
 from ..recording import pack_weights
 from ..recording.deployment import NoRoom
 from ..recording.overrides import override_method

@@ -11,9 +11,9 @@ from typing import Any
 
 import torch
 
+from ...cluster.endpoint.meter import Meter
+from ...errors import shown
 from .. import recording
-from ..endpoint.meter import Meter
-from ..errors import shown
 from ..recording import recorder
 from ..recording.overrides import override, override_method
 from ..recording.tensors import Remote, map_tensors

@@ -14,9 +14,9 @@ from typing import Any
 
 import torch
 
+from ...comfy_internals.host import merge_code
+from ...errors import NeedsLocalModel
 from .. import bypass, recording
-from ..errors import NeedsLocalModel
-from ..host import merge_code
 from ..recording.deployment import Deployment
 from ..recording.recorder import building_weights
 from . import exporting, weight_patches

@@ -16,8 +16,8 @@ from typing import Any
 
 import torch
 
-from .. import wire
-from ..errors import NeedsLocalModel
+from ... import wire
+from ...errors import NeedsLocalModel
 from ..recording import api, blobs, loading
 from ..recording import state as recording_state
 from ..recording.overrides import override

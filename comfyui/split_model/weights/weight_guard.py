@@ -17,7 +17,7 @@ from typing import Any
 
 import torch
 
-from ..errors import NeedsLocalModel
+from ...errors import NeedsLocalModel
 from ..recording import calls, dirty_flags
 from ..recording.checksums import compute_checksum
 from . import state as weights_state

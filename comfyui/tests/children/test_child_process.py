@@ -23,11 +23,11 @@ import comfy.cli_args  # noqa: F401 (the driver reads the flags from sys.modules
 import folder_paths
 import sources
 
-from comfyui.lookahead.core.options import Imports, Permissions
-from comfyui.lookahead.driver import settings
-from comfyui.lookahead.driver.planning.catalog import Catalog
-from comfyui.lookahead.driver.processes import guest_offer, process
-from comfyui.lookahead.protocol import channel
+from comfyui.scheduler.options import Imports, Permissions
+from comfyui.workers import settings
+from comfyui.workers.planning.catalog import Catalog
+from comfyui.workers.processes import guest_offer, process
+from comfyui.workers.protocol import channel
 
 # This child prints or exits on request, and returns all other messages.
 ECHO = """
@@ -49,7 +49,7 @@ import sys, time, types
 for name in ("pack", "folder_paths", "psutil"):
     sys.modules[name] = types.ModuleType(name)
 sys.modules["pack"].__path__ = [sys.argv[1]]
-from pack.lookahead.driver.processes import process
+from pack.workers.processes import process
 setup = {"argv": [], "path": [sys.argv[2], *sys.path], "secret_files": [], "lowers_integrity": True, "kernel_cache": ""}
 child = process.Child({**setup, "gpu": None}, sys.argv[2], lambda *args: None, lambda *args: None)
 time.sleep(60)

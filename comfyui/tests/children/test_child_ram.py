@@ -14,13 +14,13 @@ import comfy.model_management
 import torch
 from comfy_execution import progress
 
-from comfyui.endpoint import machine
-from comfyui.endpoint import state as endpoint_state
-from comfyui.lookahead.driver.execution_thread import ExecutionThread
-from comfyui.lookahead.driver.hardware import memory
-from comfyui.lookahead.driver.job_data import weight_copies
-from comfyui.lookahead.driver.processes import noise
-from comfyui.lookahead.protocol import payload
+from comfyui.cluster.endpoint import machine
+from comfyui.cluster.endpoint import state as endpoint_state
+from comfyui.workers.hardware import memory
+from comfyui.workers.job_data import weight_copies
+from comfyui.workers.processes import noise
+from comfyui.workers.protocol import payload
+from comfyui.workers.running.execution_thread import ExecutionThread
 
 GIB = 1 << 30
 

@@ -10,12 +10,12 @@ from unittest import mock
 import test_cluster
 from scripted import make_gpu
 
-from comfyui import connection
-from comfyui.client import Client
-from comfyui.endpoint import state as endpoint_state
+from comfyui.cluster import connection
+from comfyui.cluster.client import Client
+from comfyui.cluster.endpoint import state as endpoint_state
 from comfyui.errors import ClusterError
-from comfyui.lookahead.core import actions
-from comfyui.lookahead.driver.processes import child_reports, children
+from comfyui.scheduler import actions
+from comfyui.workers.processes import child_reports, children
 
 
 class Reporting(unittest.TestCase):

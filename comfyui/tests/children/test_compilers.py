@@ -59,8 +59,8 @@ pack = sys.argv[1]
 sys.path.insert(0, pack + "/tests/double")
 sys.modules.setdefault("pack", types.ModuleType("pack")).__path__ = [pack]
 import torch
-from pack.lookahead.child.direct_calls import DirectCalls
-from pack.lookahead.child.noise import NoiseSupply
+from pack.workers.child.direct_calls import DirectCalls
+from pack.workers.child.noise import NoiseSupply
 
 def run():
     torch._inductor.config.cpp.vec_isa_ok = False  # Each test of an instruction set would start another PyTorch.

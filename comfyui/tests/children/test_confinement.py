@@ -19,7 +19,7 @@ import tempfile
 import textwrap
 import unittest
 
-PACKAGE = pathlib.Path(__file__).resolve().parents[2] / "confinement"
+PACKAGE = pathlib.Path(__file__).resolve().parents[2] / "workers" / "confinement"
 WINDOWS, LINUX = sys.platform == "win32", sys.platform == "linux"
 ALL_GAPS = ["write", "connection", "program"]
 

@@ -13,13 +13,13 @@ import comfy.model_management
 import comfy.sd
 import torch
 
-from comfyui.lookahead.calls.results import check_finite
-from comfyui.lookahead.child.direct_calls import DirectCalls, TiledFallback
-from comfyui.lookahead.child.noise import Drawn, NoiseSupply, UnknownDraw
-from comfyui.lookahead.driver.hardware import memory
-from comfyui.lookahead.driver.planning import files
-from comfyui.lookahead.driver.processes import noise
-from comfyui.lookahead.protocol import payload
+from comfyui.node_outputs.calls.results import check_finite
+from comfyui.workers.child.direct_calls import DirectCalls, TiledFallback
+from comfyui.workers.child.noise import Drawn, NoiseSupply, UnknownDraw
+from comfyui.workers.hardware import memory
+from comfyui.workers.planning import files
+from comfyui.workers.processes import noise
+from comfyui.workers.protocol import payload
 
 CPU = torch.device("cpu")
 GIB = 1 << 30

@@ -10,11 +10,11 @@ from unittest import mock
 import comfy.model_management
 import nodes
 
-from comfyui.host import file_stamps
-from comfyui.lookahead.child.executed_lines import ExecutedLines
-from comfyui.lookahead.driver.planning import functions
-from comfyui.lookahead.driver.processes import guest_versions
-from comfyui.lookahead.variables.watch import VariableWatch
+from comfyui.comfy_internals.host import file_stamps
+from comfyui.node_outputs.variables.watch import VariableWatch
+from comfyui.workers.child.executed_lines import ExecutedLines
+from comfyui.workers.planning import functions
+from comfyui.workers.processes import guest_versions
 
 
 class Lines(unittest.TestCase):

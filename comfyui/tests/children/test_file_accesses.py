@@ -21,10 +21,10 @@ CHILD = """
 import ctypes, json, os, sys, types
 globals().update(json.load(sys.stdin))
 sys.path[:] = path
-from comfyui import confinement
+from comfyui.workers import confinement
 confinement.confine(os.path.join(root, "scratch"))
 import folder_paths
-from comfyui.lookahead.child import native_calls, node_watch
+from comfyui.workers.child import native_calls, node_watch
 
 if not has_monitoring:
     native_calls.TOOL_IDS = ()

@@ -5,8 +5,8 @@
 
 import unittest
 
-from comfyui.lookahead.child.fp16_accumulation import Fp16Accumulation
-from comfyui.lookahead.outputs.replaced_code import has_fp16_accumulation, set_fp16_accumulation
+from comfyui.node_outputs.outputs.replaced_code import has_fp16_accumulation, set_fp16_accumulation
+from comfyui.workers.child.fp16_accumulation import Fp16Accumulation
 
 UNOBSERVED_JOB = {"adoptable": None, "has_fp16_accumulation": False}
 

@@ -11,12 +11,12 @@ import comfy.utils
 import torch
 from installation.test_single_pc import give_flags
 
-from comfyui.lookahead.child import launch
-from comfyui.lookahead.child.noise import NoiseSupply, UnknownDraw
-from comfyui.lookahead.child.questions import Questions
-from comfyui.lookahead.driver.processes import noise, process
-from comfyui.lookahead.protocol import gpu_choice
-from comfyui.lookahead.protocol.gpu_choice import CUDA, HIP, LEVEL_ZERO, ONEAPI
+from comfyui.workers.child import launch
+from comfyui.workers.child.noise import NoiseSupply, UnknownDraw
+from comfyui.workers.child.questions import Questions
+from comfyui.workers.processes import noise, process
+from comfyui.workers.protocol import gpu_choice
+from comfyui.workers.protocol.gpu_choice import CUDA, HIP, LEVEL_ZERO, ONEAPI
 
 CPU = torch.device("cpu")
 REAL_RANDN = torch.randn
@@ -90,7 +90,7 @@ class Verification(unittest.TestCase):
 
     def test_a_mismatch_ends_the_start(self):
         self.open("cpu", uuid="GPU-AB")
-        setup = {"package": "comfyui.lookahead", "comfyuis_gpu": "", "gpu": make_gpu("cuda:1", "cuda", "ab")}
+        setup = {"package": "comfyui.workers", "comfyuis_gpu": "", "gpu": make_gpu("cuda:1", "cuda", "ab")}
         launch.verify_gpu(setup)
         self.assertRaises(launch.GPUError, launch.verify_gpu, {**setup, "gpu": make_gpu("cuda:1", "cuda", "cd")})
         self.assertRaises(launch.GPUError, launch.verify_gpu, {**setup, "comfyuis_gpu": "GPU-AB"})

@@ -1,7 +1,10 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""endpoint/guest.py with a real coordinator and two agents. The guest child is a script that echoes its frames."""
+"""cluster/endpoint/guest.py with a real coordinator and two agents.
+
+The guest child is a script that echoes its frames.
+"""
 
 import json
 import os
@@ -17,11 +20,12 @@ import test_cluster
 import torch
 from real.processes import free_port
 
-from comfyui import client, connection, wire
-from comfyui.endpoint import guest
+from comfyui import wire
+from comfyui.cluster import client, connection
+from comfyui.cluster.endpoint import guest
 from comfyui.errors import ClusterError
-from comfyui.lookahead.driver.processes import process
-from comfyui.lookahead.protocol import channel
+from comfyui.workers.processes import process
+from comfyui.workers.protocol import channel
 
 CONTROL_BIT = 1 << 63
 CHILD = """

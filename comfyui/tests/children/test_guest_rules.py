@@ -27,13 +27,14 @@ import prompts
 import torch
 from prompts import node, plan_of, sampler, unchanged
 
-from comfyui.lookahead.child import guest_gate, guest_setup, program
-from comfyui.lookahead.core.retries import failures
-from comfyui.lookahead.driver.planning import catalog, guest_schemas, sources
-from comfyui.lookahead.driver.processes import conversions, guest_link, guest_requests
-from comfyui.lookahead.protocol import channel, guest, messages
+from comfyui.lookahead.child import program
 from comfyui.prompts import graph
 from comfyui.prompts.plan import INPUT_NODE, WorkerKind
+from comfyui.scheduler.retries import failures
+from comfyui.workers.child import guest_gate, guest_setup
+from comfyui.workers.planning import catalog, guest_schemas, sources
+from comfyui.workers.processes import conversions, guest_link, guest_requests
+from comfyui.workers.protocol import channel, guest, messages
 
 FILE = {"digest": "sha256:ab", "identity": "cd", "folders": ["diffusion_models"]}
 JOB = {

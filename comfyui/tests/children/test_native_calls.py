@@ -8,7 +8,7 @@ import types
 import unittest
 from unittest import mock
 
-from comfyui.lookahead.child import native_calls
+from comfyui.workers.child import native_calls
 
 NAME_COUNT = 300
 

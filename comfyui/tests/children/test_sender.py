@@ -8,7 +8,7 @@ import threading
 import unittest
 from unittest import mock
 
-from comfyui.lookahead.child import sender
+from comfyui.workers.child import sender
 
 TIMEOUT = 120
 

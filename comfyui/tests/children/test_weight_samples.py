@@ -9,8 +9,8 @@ from unittest import mock
 
 import torch
 
-from comfyui.lookahead.child.fresh_models import WeightSamples
-from comfyui.lookahead.outputs import model_changes
+from comfyui.node_outputs.outputs import model_changes
+from comfyui.workers.child.fresh_models import WeightSamples
 
 
 class Writes(unittest.TestCase):

@@ -10,10 +10,10 @@ from unittest import mock
 import nodes
 import prompts
 
-from comfyui import boundary
-from comfyui.lookahead.core.options import Imports, Permissions
-from comfyui.lookahead.driver.planning import catalog
-from comfyui.lookahead.view import packs as packs_view
+from comfyui.comfy_internals import boundary
+from comfyui.scheduler.options import Imports, Permissions
+from comfyui.scheduler.view import packs as packs_view
+from comfyui.workers.planning import catalog
 
 
 def make_class(pack, **members):

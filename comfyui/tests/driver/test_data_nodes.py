@@ -8,9 +8,9 @@ import unittest
 from prompts import node, plan_of, sampler, unchanged
 from scripted import KERNEL_ERROR, SWITCH_ON, Script, node_error
 
-from comfyui.lookahead.core import events
-from comfyui.lookahead.core.queued import Held
-from comfyui.lookahead.driver.planning import data_nodes
+from comfyui.scheduler import events
+from comfyui.scheduler.queued import Held
+from comfyui.workers.planning import data_nodes
 
 
 class Videos(unittest.TestCase):

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""lookahead/driver/hardware/estimates.py with a real coordinator and two agents, whose processors have equal rates."""
+"""workers/hardware/estimates.py with a real coordinator and two agents, whose processors have equal rates."""
 
 import dataclasses
 import os
@@ -15,17 +15,18 @@ import test_cluster
 import torch
 from real.processes import free_port
 
-from comfyui import client, connection, wire
-from comfyui.endpoint import machine
-from comfyui.endpoint import state as endpoint_state
+from comfyui import wire
+from comfyui.cluster import client, connection
+from comfyui.cluster.endpoint import machine
+from comfyui.cluster.endpoint import state as endpoint_state
 from comfyui.errors import ClusterError
-from comfyui.lookahead.core import actions
-from comfyui.lookahead.core.gpus import Household
-from comfyui.lookahead.core.queued import Queued
-from comfyui.lookahead.core.timing.estimates import TOGETHER, Subject
-from comfyui.lookahead.core.timing.forecast import HERE
-from comfyui.lookahead.driver.hardware import estimates, gpus
-from comfyui.lookahead.driver.hardware.comfyui_gpus import Traits
+from comfyui.scheduler import actions
+from comfyui.scheduler.gpus import Household
+from comfyui.scheduler.queued import Queued
+from comfyui.scheduler.timing.estimates import TOGETHER, Subject
+from comfyui.scheduler.timing.forecast import HERE
+from comfyui.workers.hardware import estimates, gpus
+from comfyui.workers.hardware.comfyui_gpus import Traits
 
 LINK_RATE = DISK_RATE = 1e9  # The fixed rates of tests, in bytes per second.
 ON_CPU = gpus.Usage()

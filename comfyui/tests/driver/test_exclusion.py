@@ -9,9 +9,9 @@ import unittest
 
 import torch
 
-from comfyui.endpoint import faults
+from comfyui.cluster.endpoint import faults
 from comfyui.errors import ClusterError
-from comfyui.recording import dtypes
+from comfyui.split_model.recording import dtypes
 
 DEN = {
     "name": "den",

@@ -20,23 +20,24 @@ import case
 import comfy.model_management as mm
 import torch
 
-from comfyui import connection
-from comfyui.checking import exclusions, store
-from comfyui.endpoint import machine, unload
-from comfyui.endpoint import state as endpoint_state
+from comfyui.checks import exclusions, store
+from comfyui.cluster import connection
+from comfyui.cluster.endpoint import machine, unload
+from comfyui.cluster.endpoint import state as endpoint_state
 from comfyui.errors import ClusterError
-from comfyui.forwards import outcome
+from comfyui.executor.driver import dispatcher
 from comfyui.gain import queues
-from comfyui.lookahead.core import events
-from comfyui.lookahead.core.gpus import Household, Identity
-from comfyui.lookahead.core.scheduler import Scheduler
-from comfyui.lookahead.core.state import State
-from comfyui.lookahead.core.workers.worker import Trigger, Worker
-from comfyui.lookahead.driver import dispatcher, settings
-from comfyui.lookahead.driver.hardware import claims, comfyui_gpus, gpus, survey, workflow_devices
-from comfyui.lookahead.driver.hardware.comfyui_gpus import Traits
-from comfyui.lookahead.view import overview
-from comfyui.ui import sidebar
+from comfyui.scheduler import events
+from comfyui.scheduler.gpus import Household, Identity
+from comfyui.scheduler.scheduler import Scheduler
+from comfyui.scheduler.state import State
+from comfyui.scheduler.view import overview
+from comfyui.scheduler.workers.worker import Trigger, Worker
+from comfyui.sidebar import sidebar
+from comfyui.split_model.forwards import outcome
+from comfyui.workers import settings
+from comfyui.workers.hardware import claims, comfyui_gpus, gpus, survey, workflow_devices
+from comfyui.workers.hardware.comfyui_gpus import Traits
 
 CAPTURED = json.loads((pathlib.Path(__file__).parents[1] / "testdata" / "nodes.json").read_text(encoding="utf-8"))
 RTX_3090 = "NVIDIA GeForce RTX 3090"
@@ -601,7 +602,7 @@ class Claims(Case):
         self.assertFalse(self.dispatcher._may_have_job(["den/cuda:0"]))
 
     def test_each_plan_reads_the_gpus_while_a_child_on_standby_waits_for_one(self):
-        self.enterContext(mock.patch("comfyui.lookahead.core.workers.ownership.update"))
+        self.enterContext(mock.patch("comfyui.scheduler.workers.ownership.update"))
         worker = Worker("den/cuda:0")
         for trigger in (Trigger.EXPECT_QUEUE, Trigger.START_STANDBY, Trigger.CLAIM):
             worker.apply(0.0, trigger)

@@ -7,8 +7,8 @@ import unittest
 from unittest import mock
 
 from comfyui.errors import ClusterError
-from comfyui.lookahead.core import events
-from comfyui.lookahead.driver.processes import guest_link, guests
+from comfyui.scheduler import events
+from comfyui.workers.processes import guest_link, guests
 
 BUSY = ClusterError("the agent of attic has a model on cuda:0", "busy")
 

@@ -8,13 +8,13 @@ import tempfile
 import unittest
 from unittest import mock
 
-from comfyui.checking import state as checking_state
-from comfyui.checking import store
-from comfyui.lookahead.core.workers.job import Purpose
-from comfyui.lookahead.driver.planning import version_keys
-from comfyui.lookahead.driver.planning.functions import Executed
-from comfyui.lookahead.driver.processes import guest_versions, repeats
+from comfyui.checks import state as checks_state
+from comfyui.checks import store
 from comfyui.prompts import graph
+from comfyui.scheduler.workers.job import Purpose
+from comfyui.workers.planning import version_keys
+from comfyui.workers.planning.functions import Executed
+from comfyui.workers.processes import guest_versions, repeats
 
 SOURCES = {"comfyui": "own", "version": "0.50.0"}, {"comfyui": "other", "version": "0.49.0"}
 KEY = "workflow numbers"
@@ -26,7 +26,7 @@ def execute(*lines):
 
 
 def restart():
-    checking_state.stores = store.Stores()
+    checks_state.stores = store.Stores()
     return guest_versions.GuestVersions(mock.Mock(), store.StoredProofs())
 
 

@@ -10,7 +10,7 @@ import types
 import unittest
 from unittest import mock
 
-from comfyui.host import input_copies
+from comfyui.comfy_internals.host import input_copies
 
 A, B = "a" * 16, "b" * 16
 DAY = input_copies.MAX_AGE_SECONDS

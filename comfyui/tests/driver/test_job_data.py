@@ -10,20 +10,21 @@ import torch
 from prompts import CATALOG, node, plan_of, unchanged
 from scripted import Script, make_gpu
 
-from comfyui.checking.automatic import Checker
-from comfyui.endpoint import state as endpoint_state
+from comfyui.checks.automatic import Checker
+from comfyui.cluster.endpoint import state as endpoint_state
 from comfyui.errors import ClusterError
-from comfyui.lookahead.core import actions, events
-from comfyui.lookahead.core.gpus import Household
-from comfyui.lookahead.core.queued import Queued
-from comfyui.lookahead.core.timing.pace import Change
-from comfyui.lookahead.core.workers.job import Job, Purpose
-from comfyui.lookahead.driver.effects import Effects
-from comfyui.lookahead.driver.hardware import memory
-from comfyui.lookahead.driver.job_data import copies, requests
-from comfyui.lookahead.driver.job_data.preparation import JobData, Preparer
-from comfyui.lookahead.driver.planning import files
-from comfyui.lookahead.protocol import payload
+from comfyui.executor.driver import copies
+from comfyui.executor.driver.effects import Effects
+from comfyui.scheduler import actions, events
+from comfyui.scheduler.gpus import Household
+from comfyui.scheduler.queued import Queued
+from comfyui.scheduler.timing.pace import Change
+from comfyui.scheduler.workers.job import Job, Purpose
+from comfyui.workers.hardware import memory
+from comfyui.workers.job_data import requests
+from comfyui.workers.job_data.preparation import JobData, Preparer
+from comfyui.workers.planning import files
+from comfyui.workers.protocol import payload
 
 
 class Prepared(Script):

@@ -13,13 +13,12 @@ from unittest import mock
 import comfy.cli_args  # noqa: F401 (the driver reads the flags from sys.modules)
 import execution
 
-from comfyui.checking.automatic import Checker
-from comfyui.checking.installation import create_hooks
-from comfyui.host import user_settings
-from comfyui.lookahead import installation
-from comfyui.lookahead.driver.dispatcher import Dispatcher
-from comfyui.lookahead.driver.hardware import gpus
-from comfyui.lookahead.executor import hooks
+from comfyui.checks.automatic import Checker
+from comfyui.checks.installation import create_hooks
+from comfyui.comfy_internals.host import user_settings
+from comfyui.executor import hooks, installation
+from comfyui.executor.driver.dispatcher import Dispatcher
+from comfyui.workers.hardware import gpus
 
 
 class Obstacles(unittest.TestCase):

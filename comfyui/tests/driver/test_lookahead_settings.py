@@ -13,8 +13,8 @@ from unittest import mock
 
 import sources
 
-from comfyui.lookahead.core.options import Permissions, Settings
-from comfyui.lookahead.driver import settings
+from comfyui.scheduler.options import Permissions, Settings
+from comfyui.workers import settings
 
 
 class Files(unittest.TestCase):

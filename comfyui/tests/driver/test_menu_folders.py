@@ -8,7 +8,7 @@ from typing import Any
 
 import folder_paths
 
-from comfyui.lookahead.driver.planning import menu_folders
+from comfyui.executor.driver import menu_folders
 
 
 class Stack:

@@ -9,7 +9,7 @@ import tempfile
 import unittest
 from unittest import mock
 
-from comfyui.lookahead.driver.planning import catalog, origins
+from comfyui.workers.planning import catalog, origins
 
 COMMIT = "c" * 40
 # TestDigestIsTheNodePacks in cmd/internal/setup/pytorch expects the same digest for these files.

@@ -22,16 +22,16 @@ from endpoint import test_outage
 from models.test_loaders import FakeCluster
 from prompts import node, sampler, unchanged
 
-from comfyui import connection
-from comfyui.checking import workflow_plan
-from comfyui.endpoint import outage, remote_files
-from comfyui.endpoint import state as endpoint_state
+from comfyui.checks import workflow_plan
+from comfyui.cluster import connection
+from comfyui.cluster.endpoint import outage, remote_files
+from comfyui.cluster.endpoint import state as endpoint_state
+from comfyui.comfy_internals.host import user_settings
 from comfyui.errors import ClusterError
-from comfyui.host import user_settings
-from comfyui.lookahead.driver.planning import menus, remote_loras
-from comfyui.lookahead.executor import loaded_files, missing_files, omitted_files, substitution
-from comfyui.node_classes import loaders
-from comfyui.nodes import wait_for_files
+from comfyui.executor import loaded_files, missing_files, omitted_files, substitution
+from comfyui.executor.driver import menus, remote_loras
+from comfyui.nodes import loaders
+from comfyui.nodes.nodes import wait_for_files
 from comfyui.prompts import graph, moves, planner
 from comfyui.prompts.plan import Mode, WorkerKind
 

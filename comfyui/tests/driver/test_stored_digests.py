@@ -10,10 +10,10 @@ import nodes
 import prompts
 from prompts import node, sampler, unchanged
 
-from comfyui.lookahead.core.options import Imports, Permissions, PlanRules
-from comfyui.lookahead.driver.planning import files
-from comfyui.lookahead.driver.planning.plans import Entry, Plans
 from comfyui.prompts import graph
+from comfyui.scheduler.options import Imports, Permissions, PlanRules
+from comfyui.workers.planning import files
+from comfyui.workers.planning.plans import Entry, Plans
 
 PROMPTS = {
     "plain": unchanged(),

@@ -8,8 +8,8 @@ import os
 import pathlib
 import unittest
 
-from comfyui.lookahead.core.timing.times import Key, StoredTimes
-from comfyui.lookahead.driver import stored_times
+from comfyui.executor.driver import stored_times
+from comfyui.scheduler.timing.times import Key, StoredTimes
 
 TIMES = StoredTimes({"attic": "RTX 3060 GPU-1"}, {Key("attic", "OTHER_PCS abc", "step"): (0.5, 0.75)})
 VERSION_1 = {"version": 1, "devices": TIMES.devices, "times": [["attic", "OTHER_PCS abc", "step", [0.5, 0.75]]]}

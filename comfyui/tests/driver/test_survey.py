@@ -8,8 +8,8 @@ import unittest
 from unittest import mock
 
 from comfyui.errors import ClusterError
-from comfyui.lookahead.core.gpus import Household
-from comfyui.lookahead.driver.hardware import gpus, survey
+from comfyui.scheduler.gpus import Household
+from comfyui.workers.hardware import gpus, survey
 
 
 def make_nodes(**kinds):

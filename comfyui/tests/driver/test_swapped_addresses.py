@@ -6,8 +6,8 @@
 import unittest
 from unittest import mock
 
-from comfyui.endpoint import machine
-from comfyui.endpoint import state as endpoint_state
+from comfyui.cluster.endpoint import machine
+from comfyui.cluster.endpoint import state as endpoint_state
 
 
 class Swapped(unittest.TestCase):

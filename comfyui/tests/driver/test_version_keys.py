@@ -14,13 +14,13 @@ from unittest import mock
 import execution
 import nodes
 
-from comfyui.checking import store
-from comfyui.lookahead.child import guest_defaults
-from comfyui.lookahead.core.retries.proofs import omit_numbers
-from comfyui.lookahead.driver.planning import functions, version_keys
-from comfyui.lookahead.driver.processes import guest_versions
-from comfyui.lookahead.protocol import guest
+from comfyui.checks import store
 from comfyui.prompts.plan import JobPlan, NodeClass
+from comfyui.scheduler.retries.proofs import omit_numbers
+from comfyui.workers.child import guest_defaults
+from comfyui.workers.planning import functions, version_keys
+from comfyui.workers.processes import guest_versions
+from comfyui.workers.protocol import guest
 
 
 class Sample(nodes.Node):

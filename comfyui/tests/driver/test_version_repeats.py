@@ -8,8 +8,8 @@ import unittest
 
 import torch
 
-from comfyui.lookahead.core.retries.proofs import GuestVersion
-from comfyui.lookahead.driver.processes.repeats import OwnResult, matches, measure_error
+from comfyui.scheduler.retries.proofs import GuestVersion
+from comfyui.workers.processes.repeats import OwnResult, matches, measure_error
 
 LATENT = torch.linspace(1, 2, 8).view(2, 4)
 SIGMAS = torch.tensor([1.0, 0.5, 0.0])

@@ -17,7 +17,10 @@ import server
 import torch
 from case import Connected
 
-from comfyui import client, cluster, errors, inside, nodes, recording, wire
+from comfyui import errors, wire
+from comfyui.cluster import client, cluster
+from comfyui.nodes import nodes
+from comfyui.split_model import inside, recording
 
 CAUSES = json.loads((pathlib.Path(__file__).parents[1] / "testdata" / "causes.json").read_text())
 

@@ -22,10 +22,12 @@ import test_cluster
 import torch
 from test_cluster import kohya, patches, sample
 
-from comfyui import client, cluster, connection, nodes, wire
-from comfyui.endpoint import machine, unload
-from comfyui.endpoint import state as endpoint_state
-from comfyui.ui import comparison
+from comfyui import wire
+from comfyui.cluster import client, cluster, connection
+from comfyui.cluster.endpoint import machine, unload
+from comfyui.cluster.endpoint import state as endpoint_state
+from comfyui.nodes import nodes
+from comfyui.sidebar import comparison
 
 GPU = "sim:0 memory=14MB h2d=20MB/s threads=1"
 WAIT_SECONDS = 120

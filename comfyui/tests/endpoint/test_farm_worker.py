@@ -20,8 +20,8 @@ import folder_paths
 import nodes
 from aiohttp import web
 
+from comfyui.comfy_internals.host import input_copies
 from comfyui.farm import digests, node_state, routes
-from comfyui.host import input_copies
 
 PACK = """
 import functools, itertools, os, random, sys

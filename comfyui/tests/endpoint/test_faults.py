@@ -8,11 +8,12 @@ from unittest import mock
 
 from case import Connected
 
-from comfyui import client, errors
-from comfyui.endpoint import faults, outage
-from comfyui.endpoint.faults import is_outage
+from comfyui import errors
+from comfyui.cluster import client
+from comfyui.cluster.endpoint import faults, outage
+from comfyui.cluster.endpoint.faults import is_outage
 from comfyui.errors import ClusterError, Unreachable
-from comfyui.lookahead.driver.job_data import copies
+from comfyui.executor.driver import copies
 
 KERNEL_ERROR = {"stage": "compute", "node": "attic", "cause": "NotImplementedError: no kernel", "final": True}
 

@@ -6,7 +6,7 @@
 import unittest
 from unittest import mock
 
-from comfyui.endpoint import machine
+from comfyui.cluster.endpoint import machine
 from comfyui.errors import ClusterError
 
 DEN = {"name": "den", "address": "127.0.0.1:7800", "devices": [{}]}

@@ -13,14 +13,15 @@ import folder_paths
 import test_cluster
 import torch
 
-from comfyui import nodes, same, wire
-from comfyui.cluster import Cluster
-from comfyui.endpoint import state as endpoint_state
+from comfyui import wire
+from comfyui.cluster import same
+from comfyui.cluster.cluster import Cluster
+from comfyui.cluster.endpoint import state as endpoint_state
 from comfyui.errors import ClusterError, NeedsLocalModel
-from comfyui.lookahead.driver.planning import files
-from comfyui.models import mmproj
-from comfyui.node_classes import loaders
-from comfyui.recording.headers import File
+from comfyui.nodes import loaders, nodes
+from comfyui.split_model.models import mmproj
+from comfyui.split_model.recording.headers import File
+from comfyui.workers.planning import files
 
 
 class TwoPCs(test_cluster.Cluster):

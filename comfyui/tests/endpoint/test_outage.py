@@ -16,11 +16,12 @@ import server
 import torch
 from real.processes import wait_for
 
-from comfyui import client, connection, nodes
-from comfyui.endpoint import outage
-from comfyui.endpoint import state as endpoint_state
-from comfyui.forwards import runs
-from comfyui.models import diffusion
+from comfyui.cluster import client, connection
+from comfyui.cluster.endpoint import outage
+from comfyui.cluster.endpoint import state as endpoint_state
+from comfyui.nodes import nodes
+from comfyui.split_model.forwards import runs
+from comfyui.split_model.models import diffusion
 from endpoint.test_causes import CAUSES
 
 FARM = "distorch-" + "a2" * 13
@@ -58,7 +59,7 @@ class Waiting(case.Connected):
             mock.patch.object(endpoint_state, "waiter", outage.Waiter(lambda: self.now)),
             mock.patch.object(outage, "_pause", pause),
             mock.patch.object(outage, "log"),
-            mock.patch("comfyui.forwards.runs.PATIENCE_SECONDS", 0),
+            mock.patch("comfyui.split_model.forwards.runs.PATIENCE_SECONDS", 0),
         ):
             self.enterContext(patch)
 

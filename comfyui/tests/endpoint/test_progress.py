@@ -14,8 +14,8 @@ from unittest import mock
 import case
 import server
 
-from comfyui import client
-from comfyui.host import progress
+from comfyui.cluster import client
+from comfyui.comfy_internals.host import progress
 
 NODES: dict[str, Any] = {
     "1": {"inputs": {"text": "<b>猫</b>\r\nat dawn \ud800" + "x" * 500, "clip": ["9", 0]}},

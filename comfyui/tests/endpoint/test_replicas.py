@@ -16,11 +16,11 @@ from unittest import mock
 import case
 import torch
 
-from comfyui import nodes
-from comfyui.forwards import replicas
-from comfyui.forwards.replicas import Replica
+from comfyui.nodes import nodes
 from comfyui.prompts import moves
-from comfyui.sampling import rows
+from comfyui.split_model.forwards import replicas
+from comfyui.split_model.forwards.replicas import Replica
+from comfyui.split_model.sampling import rows
 
 MODEL = "tiny"
 WAIT_SECONDS = 60  # for an event that must happen

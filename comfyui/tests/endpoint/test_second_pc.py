@@ -14,12 +14,12 @@ import test_cluster
 import torch
 from case import HANG_SECONDS
 
-from comfyui import nodes
-from comfyui.cluster import DEMO, Cluster
-from comfyui.endpoint import agent_errors, faults
-from comfyui.endpoint import state as endpoint_state
+from comfyui.cluster.cluster import DEMO, Cluster
+from comfyui.cluster.endpoint import agent_errors, faults
+from comfyui.cluster.endpoint import state as endpoint_state
 from comfyui.errors import ORIGINAL
-from comfyui.forwards import runs
+from comfyui.nodes import nodes
+from comfyui.split_model.forwards import runs
 from endpoint.test_namesakes import TwoPCs
 
 # Starts the agent's worker, which runs the file `fault` before each of its commands.

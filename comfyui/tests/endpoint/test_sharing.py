@@ -13,9 +13,9 @@ import case
 import torch
 from comfy import model_management
 
-from comfyui import cluster, sharing
+from comfyui.cluster import cluster, sharing
+from comfyui.comfy_internals.host import state as host_state
 from comfyui.errors import ClusterError
-from comfyui.host import state as host_state
 
 GPU = torch.device("cuda", 0)
 GB = 10**9

@@ -18,11 +18,12 @@ import test_cluster
 import torch
 from models.test_recorder import Model, noise, remote_twin
 
-from comfyui import cluster as clusters
-from comfyui import recording, wire
-from comfyui.endpoint import state as endpoint_state
-from comfyui.forwards import runs
-from comfyui.recording import deployment
+from comfyui import wire
+from comfyui.cluster import cluster as clusters
+from comfyui.cluster.endpoint import state as endpoint_state
+from comfyui.split_model import recording
+from comfyui.split_model.forwards import runs
+from comfyui.split_model.recording import deployment
 
 DEMO = os.path.join(test_cluster.ROOT, "demo", "demo.safetensors")
 WIDTH = 256

@@ -21,8 +21,8 @@ import numpy as np
 import torch
 
 from comfyui import wire
-from comfyui.host import values
-from comfyui.node_classes import transfer
+from comfyui.comfy_internals.host import values
+from comfyui.nodes import transfer
 
 NAME = "distorch-values/a.safetensors"
 

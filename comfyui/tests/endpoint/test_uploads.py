@@ -15,11 +15,13 @@ import torch
 from models import test_recorded_cluster
 from models.test_recorder import noise
 
-from comfyui import cluster as clusters
-from comfyui import late, recording, wire
-from comfyui.endpoint import downloads, meter, uploads
+from comfyui import wire
+from comfyui.cluster import cluster as clusters
+from comfyui.cluster import late
+from comfyui.cluster.endpoint import downloads, meter, uploads
 from comfyui.errors import ClusterError
-from comfyui.recording import blobs, deployment
+from comfyui.split_model import recording
+from comfyui.split_model.recording import blobs, deployment
 
 CODES = noise(64, 64).to(torch.float8_e4m3fn)
 LARGE = torch.arange(9 << 20, dtype=torch.int32)

@@ -8,12 +8,12 @@ import unittest
 
 from rig.workflows import node
 
-from comfyui.lookahead.driver.planning.files import Reference
-from comfyui.lookahead.executor import adapter
-from comfyui.lookahead.executor.cache_sources import CacheSources, Helper, PromptSources
-from comfyui.lookahead.executor.loaded_files import LoadedFiles, identify_instance
+from comfyui.executor.cache_sources import CacheSources, Helper, PromptSources
+from comfyui.executor.loaded_files import LoadedFiles, identify_instance
 from comfyui.prompts.graph import Rewritten
 from comfyui.prompts.plan import Plan
+from comfyui.workers.planning.files import Reference
+from comfyui.workers.running import adapter
 
 LORA = Reference("", "style.safetensors")
 PROMPT = {

@@ -24,10 +24,10 @@ import torch
 from rig.workflows import DEMO
 
 from comfyui import wire
-from comfyui.forwards import call_cache
-from comfyui.lookahead.calls import keys, pack_code, results, surroundings, tracking
-from comfyui.lookahead.calls.description import NoKey
-from comfyui.lookahead.child.direct_calls import describe_traced_options
+from comfyui.comfy_internals.host import call_cache
+from comfyui.node_outputs.calls import keys, pack_code, results, surroundings, tracking
+from comfyui.node_outputs.calls.description import NoKey
+from comfyui.workers.child.direct_calls import describe_traced_options
 
 WEIGHT = "diffusion_model.img_in.weight"
 

@@ -14,9 +14,8 @@ from comfy import context_windows
 from comfy.patcher_extension import WrappersMP
 from prompts import node, plan_of, pure, sampler, unchanged
 
-from comfyui.forwards import call_cache
-from comfyui.host import provenance
-from comfyui.lookahead.executor import counting
+from comfyui.comfy_internals.host import call_cache, provenance
+from comfyui.executor import counting
 
 CLASSES = {
     **dict.fromkeys(("Empty", "RepeatLatentBatch", "LatentBatch", "LatentFromBatch", "RebatchLatents"), pure("LATENT")),

@@ -11,10 +11,10 @@ import tempfile
 import unittest
 from unittest import mock
 
-from comfyui.host import file_stamps
-from comfyui.lookahead.child import fresh_cache
-from comfyui.lookahead.driver.job_data.node_results import NodeResults
-from comfyui.lookahead.outputs import absent
+from comfyui.comfy_internals.host import file_stamps
+from comfyui.node_outputs.outputs import absent
+from comfyui.workers.child import fresh_cache
+from comfyui.workers.job_data.node_results import NodeResults
 from executor.test_output_adoption import CONDITIONS, RESULT, make_adoption
 
 

@@ -15,14 +15,14 @@ import case
 import torch
 from comfy import model_management, model_patcher
 
-from comfyui.endpoint import machine
-from comfyui.endpoint import state as endpoint_state
+from comfyui.cluster.endpoint import machine
+from comfyui.cluster.endpoint import state as endpoint_state
+from comfyui.comfy_internals.host import borrowing
+from comfyui.comfy_internals.host import state as host_state
 from comfyui.errors import ClusterError
-from comfyui.host import borrowing
-from comfyui.host import state as host_state
-from comfyui.lookahead.core.actions import Placement
-from comfyui.lookahead.driver.hardware import claims
-from comfyui.lookahead.executor import handover
+from comfyui.executor import handover
+from comfyui.scheduler.actions import Placement
+from comfyui.workers.hardware import claims
 
 GPU = torch.device("cuda", 0)
 MIB = 1 << 20

@@ -12,13 +12,13 @@ import torch
 from prompts import node, plan_of, sampler, unchanged
 
 from comfyui import wire
-from comfyui.host import values
-from comfyui.lookahead.calls import digests
-from comfyui.lookahead.child import result_parts
-from comfyui.lookahead.driver.job_data import answers
-from comfyui.lookahead.driver.job_data.node_results import NodeResults
-from comfyui.lookahead.executor import substitution
-from comfyui.lookahead.protocol import payload
+from comfyui.comfy_internals.host import values
+from comfyui.executor import substitution
+from comfyui.node_outputs.calls import digests
+from comfyui.workers.child import result_parts
+from comfyui.workers.job_data import answers
+from comfyui.workers.job_data.node_results import NodeResults
+from comfyui.workers.protocol import payload
 
 SMALL_PARTS = {"MAX_WHOLE_BYTES": 0, "PART_BYTES": 1000}
 NAME = "name"

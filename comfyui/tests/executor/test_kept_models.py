@@ -11,15 +11,15 @@ import torch
 from prompts import node, plan_of, sampler, unchanged
 from scripted import SWITCH_ON, Script
 
-from comfyui.lookahead.calls.keys import Keys
-from comfyui.lookahead.calls.tracking import History, Tracker
-from comfyui.lookahead.core.actions import Placement
-from comfyui.lookahead.core.gpus import Household
-from comfyui.lookahead.core.queued import Queued
-from comfyui.lookahead.driver.hardware import memory
-from comfyui.lookahead.executor.running import RunningPrompt
-from comfyui.lookahead.executor.substituter import Substituter, _list_model_nodes
-from comfyui.lookahead.executor.turn import Turn
+from comfyui.executor.running import RunningPrompt
+from comfyui.executor.substituter import Substituter, _list_model_nodes
+from comfyui.executor.turn import Turn
+from comfyui.node_outputs.calls.keys import Keys
+from comfyui.node_outputs.calls.tracking import History, Tracker
+from comfyui.scheduler.actions import Placement
+from comfyui.scheduler.gpus import Household
+from comfyui.scheduler.queued import Queued
+from comfyui.workers.hardware import memory
 
 
 class AlternatingModels(Script):

@@ -17,7 +17,7 @@ from rig import OTHER_PC, SWITCH_ON, workflows
 from rig.scene import MAX_ROUNDING, Scene, measure_error
 from rig.workflows import LORA, MODEL, make_prompt, make_sampler, node
 
-from comfyui import same
+from comfyui.cluster import same
 
 FOLDERS = ("checkpoints", "embeddings", "loras", "vae")
 RELOADED = "all PCs load this workflow's models again"
@@ -28,7 +28,7 @@ class Stamps(unittest.TestCase):
         self.root = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
         listed = {name: ([str(self.root / name)], set()) for name in FOLDERS}
         self.enterContext(mock.patch.object(folder_paths, "folder_names_and_paths", listed))
-        self.loaded = importlib.import_module("comfyui.lookahead.executor.loaded_files").LoadedFiles()
+        self.loaded = importlib.import_module("comfyui.executor.loaded_files").LoadedFiles()
 
     def write(self, name, value=0.0):
         workflows.write_file(self.root / name, {"weight": torch.full([64], value)})

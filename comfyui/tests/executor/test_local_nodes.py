@@ -11,9 +11,9 @@ import nodes
 import torch
 from prompts import CLASSES, make_node_classes, node
 
-from comfyui.lookahead.core.queued import Held
-from comfyui.lookahead.driver.planning import files
-from comfyui.lookahead.executor import local
+from comfyui.executor import local
+from comfyui.scheduler.queued import Held
+from comfyui.workers.planning import files
 
 
 class Nodes(unittest.TestCase):

@@ -8,10 +8,10 @@ import unittest
 
 from prompts import node, plan_of, prompt, refuse_guest, sampler, unchanged
 
-from comfyui.lookahead.core.actions import Placement
-from comfyui.lookahead.executor import substitution
+from comfyui.executor import substitution
 from comfyui.prompts import graph, moves
 from comfyui.prompts.plan import Mode
+from comfyui.scheduler.actions import Placement
 
 # The agent cannot load these files.
 LOCAL_CLIP = node("CLIPLoader", clip_name="large_t5.ckpt")

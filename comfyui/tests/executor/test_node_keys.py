@@ -18,9 +18,9 @@ import execution
 import torch
 from comfy_execution import caching
 
-from comfyui.lookahead.calls import keys, tracking
-from comfyui.lookahead.calls.description import NoKey
-from comfyui.lookahead.outputs import absent, description, lineage, model_changes, results, tracer
+from comfyui.node_outputs.calls import keys, tracking
+from comfyui.node_outputs.calls.description import NoKey
+from comfyui.node_outputs.outputs import absent, description, lineage, model_changes, results, tracer
 from executor.test_call_keys import move_to
 
 PACK_FILE = "/custom_nodes/other/nodes.py"

@@ -9,12 +9,12 @@ from unittest import mock
 
 import comfy.cli_args  # noqa: F401 (ComfyUI always has it loaded)
 
-from comfyui.host import file_stamps
-from comfyui.lookahead.core import events
-from comfyui.lookahead.core.actions import Placement
-from comfyui.lookahead.executor.output_adoption import OutputAdoption
-from comfyui.lookahead.outputs import results
-from comfyui.lookahead.variables import model_caches, usage
+from comfyui.comfy_internals.host import file_stamps
+from comfyui.executor.output_adoption import OutputAdoption
+from comfyui.node_outputs.outputs import results
+from comfyui.node_outputs.variables import model_caches, usage
+from comfyui.scheduler import events
+from comfyui.scheduler.actions import Placement
 
 CONDITIONS = {"key": [{"name": "Upscale"}], "forwarded": {}}
 RESULT = {
@@ -91,5 +91,5 @@ class GuestsResult(unittest.TestCase):
             {"conditions": {"key": [], "forwarded": {}}, "outputs": [None]},
             {"conditions": {**CONDITIONS, "forwarded": {"image": ("absent", 0)}}},
         ):
-            with self.subTest(changes), mock.patch("comfyui.lookahead.executor.job_reader.log"):
+            with self.subTest(changes), mock.patch("comfyui.executor.job_reader.log"):
                 self.assertEqual(self.run_node(**changes), [["ComfyUI's"]])

@@ -10,8 +10,8 @@ from unittest import mock
 import prompts
 from prompts import node, sampler
 
-from comfyui.lookahead.driver.planning import version_keys
 from comfyui.prompts.plan import NO_JOB, Mode, NodeClass
+from comfyui.workers.planning import version_keys
 
 SHORT = 10
 LONG = 100

@@ -17,18 +17,19 @@ import nodes
 import torch
 from prompts import CLASSES, node, plan_of, unchanged
 
-from comfyui.endpoint import state as endpoint_state
+from comfyui.cluster.endpoint import state as endpoint_state
 from comfyui.errors import ClusterError
-from comfyui.lookahead.core.actions import Placement
-from comfyui.lookahead.core.placement.switch import Switch
-from comfyui.lookahead.core.queued import Queued
-from comfyui.lookahead.executor import adapter, hooks, restart
-from comfyui.lookahead.executor.followed_prompt import FollowedPrompt
-from comfyui.lookahead.executor.local import Unavailable
-from comfyui.lookahead.executor.running import RunningPrompt
-from comfyui.lookahead.executor.substituter import Substituter
-from comfyui.lookahead.executor.ways.split_model import SplitModel
+from comfyui.executor import hooks, restart
+from comfyui.executor.followed_prompt import FollowedPrompt
+from comfyui.executor.local import Unavailable
+from comfyui.executor.running import RunningPrompt
+from comfyui.executor.substituter import Substituter
+from comfyui.executor.ways.split_model import SplitModel
 from comfyui.prompts.plan import NodeClass
+from comfyui.scheduler.actions import Placement
+from comfyui.scheduler.placement.switch import Switch
+from comfyui.scheduler.queued import Queued
+from comfyui.workers.running import adapter
 
 IMAGE = [[torch.ones(1)]], {}, False, False
 

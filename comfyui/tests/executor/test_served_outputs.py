@@ -9,7 +9,7 @@ from unittest import mock
 
 from prompts import CLASSES, node, plan_of, sampler, unchanged
 
-from comfyui.lookahead.executor.served import Served
+from comfyui.executor.served import Served
 from comfyui.prompts.plan import Plan
 
 

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from PIL import Image
 
-from comfyui.lookahead.outputs import shown
+from comfyui.node_outputs.outputs import shown
 
 LEVELS = torch.arange(256, dtype=torch.uint8).reshape(8, 8, 4)
 

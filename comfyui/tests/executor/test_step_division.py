@@ -8,8 +8,8 @@ import unittest
 
 import torch
 
-from comfyui.lookahead.calls import steps
-from comfyui.lookahead.executor.shared_steps import Part, divide_step
+from comfyui.executor.shared_steps import Part, divide_step
+from comfyui.shared_forward import steps
 
 ALL = slice(None)
 

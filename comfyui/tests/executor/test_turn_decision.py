@@ -10,13 +10,13 @@ import unittest.mock
 import comfy.model_management
 from scripted import make_gpu
 
-from comfyui.lookahead.core.actions import Choice, Decision
-from comfyui.lookahead.core.events import TurnReached
-from comfyui.lookahead.core.gpus import Household
-from comfyui.lookahead.core.queued import Queued
-from comfyui.lookahead.executor.running import RunningPrompt
-from comfyui.lookahead.executor.turn import Turn
+from comfyui.executor.running import RunningPrompt
+from comfyui.executor.turn import Turn
 from comfyui.prompts.plan import Plan
+from comfyui.scheduler.actions import Choice, Decision
+from comfyui.scheduler.events import TurnReached
+from comfyui.scheduler.gpus import Household
+from comfyui.scheduler.queued import Queued
 
 
 class Waiting(unittest.TestCase):

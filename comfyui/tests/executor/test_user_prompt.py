@@ -12,8 +12,9 @@ from rig import OTHER_PC, WITHOUT_WORKERS
 from rig.scene import Scene
 from rig.workflows import MODEL, make_prompt, node
 
-from comfyui.lookahead.executor import adapter, user_prompt
+from comfyui.node_outputs import user_prompt
 from comfyui.prompts.graph import Rewritten
+from comfyui.workers.running import adapter
 
 RUN_ON = {"distorch_run_on": OTHER_PC}
 

@@ -23,11 +23,11 @@ import comfy.model_management
 import nodes
 import torch
 
-from comfyui.host import file_stamps
-from comfyui.lookahead.executor import shared_steps
-from comfyui.lookahead.protocol import payload
-from comfyui.lookahead.variables import labels, model_ages, model_caches, tracing, usage
-from comfyui.lookahead.variables.watch import VariableWatch
+from comfyui.comfy_internals.host import file_stamps
+from comfyui.executor import shared_steps
+from comfyui.node_outputs.variables import labels, model_ages, model_caches, tracing, usage
+from comfyui.node_outputs.variables.watch import VariableWatch
+from comfyui.workers.protocol import payload
 
 HEADER = "import collections, functools, itertools, logging, random, threading, torch\n"
 CACHES = {
@@ -560,4 +560,4 @@ class Variables(unittest.TestCase):
 
 class WithoutMonitoring(Variables):
     def setUp(self):
-        self.enterContext(mock.patch("comfyui.lookahead.variables.tracing.reporting", tracing._tracing))
+        self.enterContext(mock.patch("comfyui.node_outputs.variables.tracing.reporting", tracing._tracing))

@@ -11,12 +11,13 @@ from unittest import mock
 import comfy.sd
 import torch
 
-from comfyui import connection, page, wire
-from comfyui.cluster import DEMO
+from comfyui import wire
+from comfyui.cluster import connection
+from comfyui.cluster.cluster import DEMO
+from comfyui.comfy_internals.host import bundle, installed
 from comfyui.errors import ClusterError
-from comfyui.host import bundle, installed
 from comfyui.setup import updates
-from comfyui.ui import sidebar
+from comfyui.sidebar import page, sidebar
 from installation.test_setup import HERE, Archive, reply
 
 GIT = shutil.which("git")

@@ -10,11 +10,12 @@ from unittest import mock
 
 from aiohttp import web
 
-from comfyui import connection, page
-from comfyui.endpoint import confirmed_line
+from comfyui.cluster import connection
+from comfyui.cluster.endpoint import confirmed_line
+from comfyui.comfy_internals.host import user_settings
 from comfyui.errors import ClusterError
-from comfyui.host import user_settings
 from comfyui.setup import line_question, supervisor
+from comfyui.sidebar import page
 from installation.test_setup import OWN, Archive, reply
 
 

@@ -14,7 +14,7 @@ import sources
 from aiohttp import web
 from rig.scene import Scene
 
-from comfyui.endpoint import confirmed_line
+from comfyui.cluster.endpoint import confirmed_line
 from comfyui.setup import guard, route_table
 from comfyui.setup import state as setup_state
 
@@ -90,7 +90,7 @@ class AccessLevels(unittest.TestCase):
             for path, source in sources.read_files().items()
             if re.search(r'server\.routes|"routes"|\.router\b', source)
         }
-        self.assertEqual(users, {"setup/route_table.py", "ui/turned_off.py"})
+        self.assertEqual(users, {"setup/route_table.py", "sidebar/turned_off.py"})
 
 
 class RunningComfyUI(Scene):

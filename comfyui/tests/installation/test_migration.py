@@ -10,13 +10,14 @@ import tempfile
 import unittest
 from unittest import mock
 
-from comfyui.checking import store
+from comfyui.checks import store
+from comfyui.comfy_internals.host import user_settings
+from comfyui.executor.driver import stored_origins, stored_times
 from comfyui.farm import digests
 from comfyui.gain import baselines
-from comfyui.host import user_settings
-from comfyui.lookahead.driver import settings, stored_origins, stored_times
 from comfyui.prompts import graph
 from comfyui.setup import marker
+from comfyui.workers import settings
 
 # By release and path: the files of a ComfyUI that was paired and has run prompts.
 RELEASED = json.loads((pathlib.Path(__file__).parents[1] / "testdata" / "released_user_files.json").read_bytes())

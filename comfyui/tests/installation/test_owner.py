@@ -18,7 +18,7 @@ import folder_paths
 import psutil
 from aiohttp import web
 
-from comfyui.host import request_bodies
+from comfyui.comfy_internals.host import request_bodies
 from comfyui.setup import guard, local_proxy, owner_codes, screens, terminal
 from comfyui.setup import state as setup_state
 from comfyui.setup.owner_codes import CodeError

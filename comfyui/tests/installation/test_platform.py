@@ -10,8 +10,8 @@ import sys
 import unittest
 from unittest import mock
 
-from comfyui import client
-from comfyui.host import console
+from comfyui.cluster import client
+from comfyui.comfy_internals.host import console
 
 
 class Platform(unittest.TestCase):

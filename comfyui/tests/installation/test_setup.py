@@ -20,17 +20,17 @@ from unittest import mock
 import case
 import folder_paths
 
-from comfyui import connection, page
-from comfyui.client import Client
+from comfyui.cluster import connection
+from comfyui.cluster.client import Client
+from comfyui.comfy_internals.host import bundle, installed, private_file, user_settings
+from comfyui.comfy_internals.host import state as host_state
+from comfyui.comfy_internals.host.json_file import JsonFile
+from comfyui.comfy_internals.host.removal import Removal
 from comfyui.errors import ClusterError
-from comfyui.host import bundle, installed, private_file, user_settings
-from comfyui.host import state as host_state
-from comfyui.host.json_file import JsonFile
-from comfyui.host.removal import Removal
 from comfyui.setup import data_dirs, guard, marker, pipe, program, routes, screens, supervisor
 from comfyui.setup.supervisor import Click, Supervisor
 from comfyui.setup.switch import USE_OTHER_PCS
-from comfyui.ui import sidebar
+from comfyui.sidebar import page, sidebar
 
 HERE = pathlib.Path(__file__).resolve().parents[1]
 ROUTE = "distorch.route"

@@ -11,12 +11,12 @@ from unittest import mock
 
 import torch
 
-from comfyui import connection
+from comfyui.cluster import connection
+from comfyui.comfy_internals.host import user_settings
 from comfyui.gain import queues
-from comfyui.host import user_settings
 from comfyui.setup import program, readiness_screen, screens, supervisor, switch, visibility
 from comfyui.setup.visibility import ASCEND, CUDA, HIP, ONEAPI
-from comfyui.ui import sidebar
+from comfyui.sidebar import sidebar
 from installation import test_setup
 
 

@@ -13,9 +13,9 @@ import types
 import unittest
 from unittest import mock
 
-from comfyui.host import conversion, installed, wheel
+from comfyui.comfy_internals.host import conversion, installed, wheel
 from comfyui.setup import install_steps, program
-from comfyui.ui import sidebar
+from comfyui.sidebar import sidebar
 from installation.test_setup import HERE, Archive
 
 COMMAND = "--force-reinstall an-example==9.9.9b1`"

@@ -20,15 +20,16 @@ from comfy.patcher_extension import WrappersMP
 from comfy.samplers import Guider
 from test_lora import LoRAAdapter
 
-from comfyui import nodes, wire
-from comfyui.cluster import DEMO, Cluster, Listing
-from comfyui.endpoint import outage
-from comfyui.endpoint import state as endpoint_state
-from comfyui.forwards import runs
-from comfyui.handwritten import causal
-from comfyui.host import easycache
-from comfyui.models import diffusion
-from comfyui.recording import headers
+from comfyui import wire
+from comfyui.cluster.cluster import DEMO, Cluster, Listing
+from comfyui.cluster.endpoint import outage
+from comfyui.cluster.endpoint import state as endpoint_state
+from comfyui.comfy_internals.host import easycache
+from comfyui.nodes import nodes
+from comfyui.split_model.forwards import runs
+from comfyui.split_model.handwritten import causal
+from comfyui.split_model.models import diffusion
+from comfyui.split_model.recording import headers
 from models import test_recorded
 
 PREDICT, FORWARD = server.predict, server.Handler.forward
@@ -121,7 +122,7 @@ class FakeCluster(case.Connected):
 
     def test_each_row_has_a_cache_and_asks_for_no_replica(self):
         model, x = with_options(self.causal, ar_config={"initial_latent": noise(1)}), noise(3, batch=2)
-        with mock.patch("comfyui.forwards.replicas.demand") as demand:
+        with mock.patch("comfyui.split_model.forwards.replicas.demand") as demand:
             got = sample(model, x)
         demand.assert_not_called()
         self.assertEqual(len({cache for cache, _ in self.states}), 2)

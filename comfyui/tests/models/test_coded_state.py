@@ -10,10 +10,10 @@ from unittest import mock
 
 from screens import test_outcome
 
-from comfyui import nodes
-from comfyui.forwards import outcome
-from comfyui.models import diffusion
-from comfyui.recording import headers
+from comfyui.nodes import nodes
+from comfyui.split_model.forwards import outcome
+from comfyui.split_model.models import diffusion
+from comfyui.split_model.recording import headers
 from models import test_recorded
 
 

@@ -15,10 +15,10 @@ import torch
 from comfy import image_vae
 from local_forwards import LocalForwards
 
-from comfyui import recording
-from comfyui.deferred import loops, pacing, prefetch
-from comfyui.models import parts, vae_batches
-from comfyui.recording import deferral
+from comfyui.split_model import recording
+from comfyui.split_model.deferred import loops, pacing, prefetch
+from comfyui.split_model.models import parts, vae_batches
+from comfyui.split_model.recording import deferral
 from models.test_recorder import OTHER_DEVICE, noise
 
 WEIGHT = noise(3, 3, seed=9)
@@ -152,7 +152,7 @@ class Parts(unittest.TestCase):
         self.assertNotEqual(widest.graph.digest, self.cluster.sent[0].graph.digest)
 
     def test_replicas_are_requested_for_the_tiles_that_are_left(self):
-        with mock.patch("comfyui.forwards.runs.Run.expect") as expect:
+        with mock.patch("comfyui.split_model.forwards.runs.Run.expect") as expect:
             self.load().decode_tiled_(noise(1, 3, 22))
         self.assertEqual(expect.call_args_list[0], mock.call(12, 12, any_class=False))
 

@@ -15,12 +15,12 @@ from comfy.patcher_extension import CallbacksMP, WrappersMP
 from comfy.samplers import Guider
 from local_forwards import LocalForwards
 
-from comfyui import remote
-from comfyui.deferred import batches
-from comfyui.forwards import model_calls, replicas, runs
-from comfyui.models import diffusion
-from comfyui.recording import headers
-from comfyui.sampling import batching
+from comfyui.split_model import remote
+from comfyui.split_model.deferred import batches
+from comfyui.split_model.forwards import model_calls, replicas, runs
+from comfyui.split_model.models import diffusion
+from comfyui.split_model.recording import headers
+from comfyui.split_model.sampling import batching
 from models import test_recorded
 from models.test_recorder import noise
 
@@ -136,7 +136,7 @@ class RecordedCase(case.Connected):
 class Recorded(RecordedCase):
     def assert_like_sequence(self, make_model, cfg=1.0):
         """Returns the largest number of forwards in flight."""
-        with mock.patch("comfyui.recording.ahead.Predictor.predict", return_value=None):
+        with mock.patch("comfyui.split_model.recording.ahead.Predictor.predict", return_value=None):
             want = sample_in_sequence(make_model(), cfg)
         self.forwards.in_flight.clear()
         self.assertTrue(torch.equal(sample(make_model(), cfg), want))

@@ -15,7 +15,9 @@ from unittest import mock
 import test_cluster
 import torch
 
-from comfyui import cluster, remote, wire
+from comfyui import wire
+from comfyui.cluster import cluster
+from comfyui.split_model import remote
 
 CASE = pathlib.Path(test_cluster.ROOT) / "model/arch/testdata/golden/qwen_image21/edit_slots"
 

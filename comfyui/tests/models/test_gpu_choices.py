@@ -12,8 +12,8 @@ import comfy_kitchen
 import torch
 from local_backend import LocalBackend
 
-from comfyui import recording
-from comfyui.recording import dtypes, loading
+from comfyui.split_model import recording
+from comfyui.split_model.recording import dtypes, loading
 
 F16, BF16, F32 = torch.float16, torch.bfloat16, torch.float32
 NODES = [
@@ -56,7 +56,7 @@ class Kernels(unittest.TestCase):
         modules = dict.fromkeys((loading.ATTENTION, "comfy.ops", "comfy.model_prefetch"), comfy)
         with (
             mock.patch.dict(sys.modules, modules),
-            mock.patch("comfyui.host.provenance.changes_formula", return_value=False),
+            mock.patch("comfyui.comfy_internals.host.provenance.changes_formula", return_value=False),
         ):
             loading._override_kernels()
 

@@ -16,7 +16,7 @@ from comfy.patcher_extension import CallbacksMP, WrappersMP
 from real.other_pack import foreign, halved, replace_class
 from test_lora import LoRAAdapter
 
-from comfyui.sampling import rows
+from comfyui.split_model.sampling import rows
 from models import test_deferred_windows as windows
 from models import test_parallel_steps as steps
 from models import test_recorded, test_replaced_code
@@ -58,7 +58,7 @@ class RowsAndConditions(test_recorded.WithBothForms):
     def test_a_controlnet_with_a_strength_for_each_row(self):
         control, strengths = Control(), torch.tensor([0.0, 1.0]).view(-1, 1, 1)
         replace_class(control, "get_control", lambda get: foreign(lambda c, x, t: get(c, x, t) * strengths[: len(x)]))
-        with mock.patch("comfyui.forwards.runs.Run.notify") as notify:
+        with mock.patch("comfyui.split_model.forwards.runs.Run.notify") as notify:
             got = self.sample(self.model, positive=server.condition(control=control), batch=2)
         self.assertIn("stay together because of another pack's", notify.call_args.args[0][0])
         want = self.sample(self.model, positive=server.condition(control=Control()), batch=2)
@@ -140,7 +140,7 @@ class HandWritten(windows.HandWrittenCase):
         self.assert_in_sequence(windows.WINDOWS * windows.STEPS)
 
     def test_step_pairs(self):
-        with self.assertLogs("comfyui.late", "WARNING") as logs:
+        with self.assertLogs("comfyui.cluster.late", "WARNING") as logs:
             steps.sample(self.model)
         self.assertIn("in sequence because of another pack's watched", "".join(logs.output))
         self.assert_in_sequence(steps.STEPS)
@@ -154,7 +154,7 @@ class Recorded(windows.RecordedCase):
     def test_guidance_may_read_the_state_of_unknown_code(self):
         with (
             watching(model_base.ModelSamplingFlux, "timestep"),
-            mock.patch("comfyui.forwards.runs.Run.notify") as notify,
+            mock.patch("comfyui.split_model.forwards.runs.Run.notify") as notify,
         ):
             steps.sample(steps.with_momentum(self.model))
         self.assertIn("together with a guidance function", str(notify.call_args_list))

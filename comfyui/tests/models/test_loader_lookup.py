@@ -7,10 +7,10 @@ from unittest import mock
 
 import case
 
-from comfyui import nodes
 from comfyui.errors import ClusterError
-from comfyui.models import diffusion
-from comfyui.recording import loading
+from comfyui.nodes import nodes
+from comfyui.split_model.models import diffusion
+from comfyui.split_model.recording import loading
 
 NAME = "tiny.safetensors"
 

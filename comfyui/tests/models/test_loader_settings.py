@@ -25,15 +25,15 @@ import torch
 from comfy.hooks import Hook
 from prompts import node, plan_of, sampler, unchanged
 
-from comfyui import nodes, recording
 from comfyui.errors import ClusterError
-from comfyui.lookahead.driver.planning import loader_host
-from comfyui.lookahead.driver.planning.catalog import Catalog
-from comfyui.node_classes import loaders
+from comfyui.nodes import loaders, nodes
 from comfyui.prompts import moves, settings
 from comfyui.prompts.plan import NodeClass
-from comfyui.recording import loading, storage
-from comfyui.recording.headers import File
+from comfyui.split_model import recording
+from comfyui.split_model.recording import loading, storage
+from comfyui.split_model.recording.headers import File
+from comfyui.workers.planning import loader_host
+from comfyui.workers.planning.catalog import Catalog
 from models import test_recorded
 
 FP8 = {"stored_as": "fp8_e4m3fn", "dynamic_vram": False}
@@ -67,7 +67,7 @@ class Settings(unittest.TestCase):
             plain = move(name).node["inputs"]
             self.assertEqual(dict(changed["inputs"].items() - plain.items()), expected)
             cls = loaders.NODES.get(changed["class_type"], [nodes.LoadDiffusionModel])[0]
-            with mock.patch("comfyui.endpoint.state.cluster"):
+            with mock.patch("comfyui.cluster.endpoint.state.cluster"):
                 declared = {name for group in cls.INPUT_TYPES().values() for name in group}
             self.assertLessEqual(set(expected), declared, "ComfyUI passes only declared inputs")
 
@@ -316,7 +316,7 @@ class Rounding(unittest.TestCase):
             with (
                 mock.patch.object(loading, "path", return_value=file),
                 mock.patch.object(loader, "_load", return_value=(mock.Mock(),)) as hand_written,
-                mock.patch("comfyui.models.diffusion.load_unknown") as recorded,
+                mock.patch("comfyui.split_model.models.diffusion.load_unknown") as recorded,
             ):
                 loader.load("a.safetensors", "default", 0, "", **FP8)
             self.assertEqual((recorded.called, hand_written.called), (is_recorded, not is_recorded))

@@ -20,13 +20,14 @@ import comfy.utils
 import torch
 from local_backend import LocalBackend
 
-from comfyui import recording, wire
-from comfyui.cluster import Listing
-from comfyui.endpoint import state as endpoint_state
+from comfyui import wire
+from comfyui.cluster.cluster import Listing
+from comfyui.cluster.endpoint import state as endpoint_state
 from comfyui.errors import ClusterError, NeedsLocalModel
-from comfyui.models import mmproj
-from comfyui.node_classes import loaders
-from comfyui.recording import deployment, encoder_dtypes, loading
+from comfyui.nodes import loaders
+from comfyui.split_model import recording
+from comfyui.split_model.models import mmproj
+from comfyui.split_model.recording import deployment, encoder_dtypes, loading
 
 WIDTH = 256  # a square weight of this width is not allocated
 
@@ -236,7 +237,7 @@ class Nodes(unittest.TestCase):
         self.cluster = FakeCluster(self.file)
         for patch in (
             mock.patch.object(endpoint_state, "cluster", self.cluster),
-            mock.patch("comfyui.forwards.runs.end"),
+            mock.patch("comfyui.split_model.forwards.runs.end"),
         ):
             patch.start()
             self.addCleanup(patch.stop)

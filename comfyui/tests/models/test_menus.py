@@ -6,9 +6,10 @@
 import unittest
 from unittest import mock
 
-from comfyui import cluster, late, nodes
-from comfyui.endpoint import meter
-from comfyui.endpoint import state as endpoint_state
+from comfyui.cluster import cluster, late
+from comfyui.cluster.endpoint import meter
+from comfyui.cluster.endpoint import state as endpoint_state
+from comfyui.nodes import nodes
 
 
 class Menu(unittest.TestCase):

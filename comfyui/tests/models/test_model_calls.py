@@ -6,7 +6,7 @@
 import concurrent.futures
 import unittest
 
-from comfyui.forwards import model_calls
+from comfyui.split_model.forwards import model_calls
 
 MODEL, OTHER_MODEL, SCHEDULER = object(), object(), object()
 

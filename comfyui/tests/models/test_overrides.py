@@ -8,7 +8,7 @@ from unittest import mock
 import case
 import comfy.model_management as mm
 
-from comfyui.recording import loading
+from comfyui.split_model.recording import loading
 
 
 class ReplacedLater(case.Connected):

@@ -17,16 +17,16 @@ import torch
 import torch.nn.functional as F
 from local_backend import LocalBackend
 
-from comfyui import recording
-from comfyui.cluster import Target
+from comfyui.cluster.cluster import Target
 from comfyui.errors import NeedsLocalModel
-from comfyui.forwards import runs
-from comfyui.node_classes import run_on_cluster
-from comfyui.node_classes import state as node_classes_state
-from comfyui.recording import blobs, checksums, deployment, pack_weights
-from comfyui.recording import state as recording_state
-from comfyui.sampling import local_layers
-from comfyui.weights import module_copies, weight_guard
+from comfyui.nodes import run_on_cluster
+from comfyui.nodes import state as nodes_state
+from comfyui.split_model import recording
+from comfyui.split_model.forwards import runs
+from comfyui.split_model.recording import blobs, checksums, deployment, pack_weights
+from comfyui.split_model.recording import state as recording_state
+from comfyui.split_model.sampling import local_layers
+from comfyui.split_model.weights import module_copies, weight_guard
 from models.test_recorder import foreign_kernel, noise
 
 WIDTH = 64
@@ -287,7 +287,7 @@ class Guard(Case):
         def read_cache_keys():  # ComfyUI passes None for a connected input
             return [run_on_cluster.RunOnCluster.IS_CHANGED(**{name: None}) for name in ("model", "vae")]
 
-        node_classes_state.upload_generations.track("MODEL", guard := self.watch(original := layer(1)))
+        nodes_state.upload_generations.track("MODEL", guard := self.watch(original := layer(1)))
         model_key, vae_key = read_cache_keys()
         original.weight.neg_()
         for _ in range(2):

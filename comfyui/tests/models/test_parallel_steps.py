@@ -15,11 +15,11 @@ import torch
 from comfy import context_windows, hooks, samplers
 from comfy.patcher_extension import WrappersMP
 
-from comfyui import remote
-from comfyui.deferred import steps as deferred_steps
-from comfyui.forwards import replicas
-from comfyui.node_classes import parallel_steps
-from comfyui.sampling import batching
+from comfyui.nodes import parallel_steps
+from comfyui.split_model import remote
+from comfyui.split_model.deferred import steps as deferred_steps
+from comfyui.split_model.forwards import replicas
+from comfyui.split_model.sampling import batching
 from models import test_deferred_windows as windows
 from models.test_recorder import noise
 
@@ -128,7 +128,7 @@ class HandWritten(windows.HandWrittenCase):
             ("context windows", windowed, None),
             ("hook keyframes", self.model, scheduled),
         ):
-            with self.subTest(name), self.assertLogs("comfyui.late", "WARNING") as logs:
+            with self.subTest(name), self.assertLogs("comfyui.cluster.late", "WARNING") as logs:
                 sample(model, steps=3, positive=positive)
                 self.assertIn(f"in sequence because of {name}", "".join(logs.output))
                 self.assertEqual(max(self.in_flight), 1)
@@ -153,8 +153,8 @@ class Recorded(windows.RecordedCase):
     def assert_like_sequence(self, make_model, cfg=1.0):
         """Returns the largest number of forwards in flight."""
         with (
-            mock.patch("comfyui.recording.ahead.Predictor.predict", return_value=None),
-            mock.patch("comfyui.recording.ahead.FirstStepPredictor.predict", return_value=None),
+            mock.patch("comfyui.split_model.recording.ahead.Predictor.predict", return_value=None),
+            mock.patch("comfyui.split_model.recording.ahead.FirstStepPredictor.predict", return_value=None),
         ):
             want = sample_in_sequence(make_model(), cfg)
             self.forwards.in_flight.clear()

@@ -16,7 +16,7 @@ import server
 import test_workflows
 import torch
 
-from comfyui import nodes
+from comfyui.nodes import nodes
 from models import test_speed
 
 SLOW = "precision exact takes about 2.4 times as long"

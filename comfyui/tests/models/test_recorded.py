@@ -16,12 +16,12 @@ from comfy import model_base, model_detection
 from local_backend import LocalBackend
 from test_lora import LoRAAdapter
 
-from comfyui import recording
-from comfyui.cluster import Target
-from comfyui.models import diffusion
-from comfyui.recording import headers
-from comfyui.recording.deployment import NoRoom
-from comfyui.sampling import batching, rows
+from comfyui.cluster.cluster import Target
+from comfyui.split_model import recording
+from comfyui.split_model.models import diffusion
+from comfyui.split_model.recording import headers
+from comfyui.split_model.recording.deployment import NoRoom
+from comfyui.split_model.sampling import batching, rows
 
 LAYER = "diffusion_model.img_in.weight"
 
@@ -188,7 +188,7 @@ class Recorded(WithBothForms):
     def test_each_sampling_chooses_its_form(self):
         plain = self.sample(self.model, steps=1)
         self.assertEqual((len(self.server.forwards), len(self.backend.graphs)), (1, 0))
-        with self.assertLogs("distorch", "INFO") as logs, mock.patch("comfyui.late.show") as show:
+        with self.assertLogs("distorch", "INFO") as logs, mock.patch("comfyui.cluster.late.show") as show:
             torch.testing.assert_close(self.sample(self.patched(), steps=1), self.expected())
         self.assertEqual((len(self.server.forwards), len(self.backend.graphs)), (1, 1))
         self.assertIn("recorded graph, because of the model patch double_block", logs.output[0])

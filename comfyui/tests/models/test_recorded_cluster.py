@@ -12,12 +12,13 @@ import comfy.model_management as mm
 import test_cluster
 import torch
 
-from comfyui import cluster as clusters
-from comfyui import recording, wire
-from comfyui.client import Call
+from comfyui import wire
+from comfyui.cluster import cluster as clusters
+from comfyui.cluster.client import Call
 from comfyui.errors import ClusterError
-from comfyui.forwards import replicas, runs
-from comfyui.recording import blobs, deployment
+from comfyui.split_model import recording
+from comfyui.split_model.forwards import replicas, runs
+from comfyui.split_model.recording import blobs, deployment
 from models.test_recorder import Model, noise, remote_twin
 
 WIDTH = 256

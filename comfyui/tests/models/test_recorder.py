@@ -19,10 +19,10 @@ import torch
 import torch.nn.functional as F
 from local_backend import LocalBackend
 
-from comfyui import recording
-from comfyui.cluster import Target
-from comfyui.recording import ahead, blobs, deployment
-from comfyui.weights import merging
+from comfyui.cluster.cluster import Target
+from comfyui.split_model import recording
+from comfyui.split_model.recording import ahead, blobs, deployment
+from comfyui.split_model.weights import merging
 
 OTHER_DEVICE = torch.device("meta")  # stands for ComfyUI's GPU
 

@@ -24,12 +24,12 @@ from local_forwards import LocalForwards
 from real.other_pack import foreign, halved, replace_class
 from test_lora import LoRAAdapter
 
-from comfyui import recording
+from comfyui.comfy_internals.host import provenance
 from comfyui.errors import NeedsLocalModel
-from comfyui.forwards.runs import Run
-from comfyui.host import provenance
-from comfyui.models import diffusion, parts, vae_batches
-from comfyui.recording import headers, loading, overrides
+from comfyui.split_model import recording
+from comfyui.split_model.forwards.runs import Run
+from comfyui.split_model.models import diffusion, parts, vae_batches
+from comfyui.split_model.recording import headers, loading, overrides
 from models import test_recorded
 from models.test_recorded import LAYER, SmallModel
 from models.test_recorder import noise

@@ -17,8 +17,8 @@ import torch.nn.functional as F
 from comfy import unet_blocks as blocks
 from local_backend import LocalBackend
 
-from comfyui import recording
-from comfyui.recording import capture, guards, recorder, reuse
+from comfyui.split_model import recording
+from comfyui.split_model.recording import capture, guards, recorder, reuse
 from models.test_recorder import noise
 
 STEPS = 8

@@ -6,7 +6,7 @@
 import unittest
 from unittest import mock
 
-from comfyui.endpoint import revisions
+from comfyui.cluster.endpoint import revisions
 from comfyui.errors import ClusterError
 
 

@@ -10,8 +10,8 @@ import numpy
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from comfyui import recording
-from comfyui.recording import recorder, shortcuts
+from comfyui.split_model import recording
+from comfyui.split_model.recording import recorder, shortcuts
 from models.test_recorder import Case, noise, operations
 
 

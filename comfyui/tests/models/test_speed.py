@@ -19,7 +19,7 @@ import torch
 from comfy import model_base
 from comfy.patcher_extension import WrappersMP
 
-from comfyui import nodes
+from comfyui.nodes import nodes
 
 OVERRIDE = "optimized_attention_override"
 Node = Callable[[Any], object]

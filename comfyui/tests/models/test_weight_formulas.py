@@ -13,7 +13,8 @@ import torch
 from comfy.weight_adapter import bypass
 from test_lora import QKV, H, LoRAAdapter, pair
 
-from comfyui import lora, nodes, recording, refuse
+from comfyui.nodes import nodes
+from comfyui.split_model import lora, recording, refuse
 from models import test_recorded
 from models.test_recorded import LAYER
 

@@ -15,9 +15,9 @@ from comfy.hooks import Hook, HookGroup
 from comfy.model_patcher import ModelPatcher
 from local_backend import LocalBackend
 
-from comfyui import recording, refuse
-from comfyui.recording import state as recording_state
-from comfyui.weights import exporting
+from comfyui.split_model import recording, refuse
+from comfyui.split_model.recording import state as recording_state
+from comfyui.split_model.weights import exporting
 from models import test_recorded
 from models.test_recorded import LAYER
 

@@ -8,7 +8,7 @@ import json
 import torch
 import torch.nn.functional as F
 
-from comfyui import recording
+from comfyui.split_model import recording
 from models.test_recorder import Case, noise, operations
 
 

@@ -11,7 +11,7 @@ from rig import Rig, replace_text
 from rig.comfyui import HANG_SECONDS
 from rig.workflows import STEPS, make_prompt
 
-ADAPTER = "custom_nodes/distorch/lookahead/executor/adapter.py"
+ADAPTER = "custom_nodes/distorch/workers/running/adapter.py"
 PASSED = "the test with ComfyUI 0.50.0 has passed"
 PATIENT = {"RIG_SMOKE_TEST_SECONDS": str(HANG_SECONDS)}
 IMPATIENT = {"RIG_SMOKE_TEST_SECONDS": "1"}  # For a step that must time out.

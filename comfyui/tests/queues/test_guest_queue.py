@@ -354,7 +354,7 @@ class GuestChanges(GuestScene):
         self.assertTrue(self.serve(make_guest_prompt()), self.read_engine())
 
     def test_another_pack_serves_unless_it_has_another_protocol(self):
-        source = self.rig.root / "custom_nodes" / "distorch" / "lookahead" / "protocol" / "guest.py"
+        source = self.rig.root / "custom_nodes" / "distorch" / "workers" / "protocol" / "guest.py"
         original = source.read_bytes()
         source.with_name("leftover.py").write_bytes(original)
         self.addCleanup(self.restart_with, source, original)

@@ -105,7 +105,7 @@ class Exclusions(Scene):
 class ConfinementGap(Scene):
     def report_gap(self):
         """Has later children report the gap of Windows. They stay fully confined."""
-        path = self.rig.root / "custom_nodes" / "distorch" / "confinement" / "__init__.py"
+        path = self.rig.root / "custom_nodes" / "distorch" / "workers" / "confinement" / "__init__.py"
         source = path.read_text(encoding="utf-8")
         self.addCleanup(self.stop_children)
         self.addCleanup(path.write_text, source, encoding="utf-8")

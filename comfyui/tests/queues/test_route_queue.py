@@ -11,7 +11,7 @@ from rig import OTHER_PC, WITHOUT_WORKERS
 from rig.scene import MAX_ROUNDING, Scene, measure_error
 from rig.workflows import LORA, STEPS, find_seed, make_prompt, make_sampler, node
 
-from comfyui.lookahead.core.placement.origins import STAMP_KEY
+from comfyui.scheduler.placement.origins import STAMP_KEY
 
 
 class Routes(Scene):

@@ -71,11 +71,11 @@ def import_planner(checkout):
     asyncio.run(nodes.init_extra_nodes(init_custom_nodes=False, init_api_nodes=False))
     sys.modules["pack"] = types.ModuleType("pack")
     sys.modules["pack"].__path__ = [str(HERE.parents[1])]
-    remote_files = importlib.import_module("pack.endpoint.remote_files")
-    importlib.import_module("pack.endpoint.state").remote_files = remote_files.RemoteFiles()
-    offered_files = importlib.import_module("pack.endpoint.offered_files")
-    importlib.import_module("pack.endpoint.state").offered_files = offered_files.OfferedFiles()
-    names = ("lookahead.driver.planning.catalog", "lookahead.driver.planning.files", "prompts.graph", "prompts.planner")
+    remote_files = importlib.import_module("pack.cluster.endpoint.remote_files")
+    importlib.import_module("pack.cluster.endpoint.state").remote_files = remote_files.RemoteFiles()
+    offered_files = importlib.import_module("pack.cluster.endpoint.offered_files")
+    importlib.import_module("pack.cluster.endpoint.state").offered_files = offered_files.OfferedFiles()
+    names = ("workers.planning.catalog", "workers.planning.files", "prompts.graph", "prompts.planner")
     return nodes.NODE_CLASS_MAPPINGS, *(importlib.import_module(f"pack.{name}") for name in names)
 
 

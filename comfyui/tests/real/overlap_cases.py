@@ -156,11 +156,11 @@ class Household:
         os.environ["DISTORCH_CONNECTION"] = cluster.connection("overlap")
         self.pack = importlib.import_module("comfyui")
         # Small models repay no replica, and on loopback the planner would use both agents for each forward.
-        demand, spec = self.pack.forwards.replicas.demand, self.pack.cluster.Target._spec
-        self.pack.forwards.replicas.demand = lambda target, ready, _, **rest: demand(
+        demand, spec = self.pack.split_model.forwards.replicas.demand, self.pack.cluster.cluster.Target._spec
+        self.pack.split_model.forwards.replicas.demand = lambda target, ready, _, **rest: demand(
             target, ready, MANY_FORWARDS, **rest
         )
-        self.pack.cluster.Target._spec = lambda *args: {**spec(*args), "split": "layers"}
+        self.pack.cluster.cluster.Target._spec = lambda *args: {**spec(*args), "split": "layers"}
 
     def start_new_agents(self, count: int):
         """Replaces the agents. Restarted ones would count as flapping."""
@@ -172,7 +172,7 @@ class Household:
 
     def observe(self, run) -> list[torch.Tensor]:
         """Returns the tensors of a run, and keeps the metadata of its answers."""
-        take, self.answers = self.pack.forwards.runs.Run.take, []
+        take, self.answers = self.pack.split_model.forwards.runs.Run.take, []
 
         def keep(of, metadata, seconds):
             now = time.monotonic()
@@ -181,7 +181,7 @@ class Household:
                 self.on_answer()
             return take(of, metadata, seconds)
 
-        with mock.patch.object(self.pack.forwards.runs.Run, "take", keep):
+        with mock.patch.object(self.pack.split_model.forwards.runs.Run, "take", keep):
             return harness.flatten(run())
 
     def list_replicas(self) -> set[tuple[str, ...]]:
@@ -206,7 +206,7 @@ class Household:
         """has_sizes is set for a list of images of different sizes, which may need a new plan."""
         self.cluster.undeploy_all()
         self.cluster.stop_agent(self.second)  # a failed case may have left it running
-        run, deferred = prepare(harness.Side(self.pack)), self.pack.deferred
+        run, deferred = prepare(harness.Side(self.pack)), self.pack.split_model.deferred
         with mock.patch.object(deferred.pacing, "has_capacity", return_value=False):
             want, calls = self.observe(run), len(self.answers)
         assert all(t.isfinite().all() and t.std() > 0 for t in want), "the result is constant or not finite"

@@ -33,7 +33,7 @@ from comfy.patcher_extension import WrapperExecutor, WrappersMP, get_all_wrapper
 from comfy_extras.nodes_easycache import EasyCacheNode  # noqa: E402
 from published_transformers import round_to_four_bits, round_to_fp8  # noqa: E402
 
-from comfyui.node_classes.parallel_steps import ParallelSteps  # noqa: E402
+from comfyui.nodes.parallel_steps import ParallelSteps  # noqa: E402
 
 FIRST_TIMESTEP = 899  # few steps from 999 are unstable, which would flatter every other method
 CACHE_TRIALS = 5  # of the search for EasyCache's threshold

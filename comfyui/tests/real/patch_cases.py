@@ -38,11 +38,10 @@ import safetensors.torch  # noqa: E402
 import torch  # noqa: E402
 from classes.agents import Agents  # noqa: E402
 
-from comfyui import nodes  # noqa: E402
-from comfyui.endpoint import state as endpoint_state  # noqa: E402
-from comfyui.node_classes import loaders  # noqa: E402
-from comfyui.recording import capture, reuse  # noqa: E402
-from comfyui.sampling import batching  # noqa: E402
+from comfyui.cluster.endpoint import state as endpoint_state  # noqa: E402
+from comfyui.nodes import loaders, nodes  # noqa: E402
+from comfyui.split_model.recording import capture, reuse  # noqa: E402
+from comfyui.split_model.sampling import batching  # noqa: E402
 
 STEPS = 4
 FLUX = dict(

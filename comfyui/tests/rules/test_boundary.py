@@ -28,22 +28,22 @@ from models import test_deferred_parts
 from models.test_loaders import FakeCluster
 
 import comfyui
-from comfyui import boundary
-from comfyui.boundary import Feature
-from comfyui.boundary.entry import Use, declare
-from comfyui.deferred import loops, windows
-from comfyui.endpoint import unload
+from comfyui.cluster.endpoint import unload
+from comfyui.comfy_internals import boundary
+from comfyui.comfy_internals.boundary import Feature
+from comfyui.comfy_internals.boundary.entry import Use, declare
+from comfyui.comfy_internals.host import input_copies, interrupt, literals
+from comfyui.comfy_internals.host import state as host_state
 from comfyui.errors import NeedsLocalModel
-from comfyui.host import input_copies, interrupt, literals
-from comfyui.host import state as host_state
-from comfyui.lookahead.child import launch
-from comfyui.lookahead.installation import Installation
-from comfyui.node_classes import run_on_cluster
-from comfyui.recording import dirty_flags, loading, overrides, recorder, reuse
-from comfyui.ui import sidebar
+from comfyui.executor.installation import Installation
+from comfyui.nodes import run_on_cluster
+from comfyui.sidebar import sidebar
+from comfyui.split_model.deferred import loops, windows
+from comfyui.split_model.recording import dirty_flags, loading, overrides, recorder, reuse
+from comfyui.workers.child import launch
 
 PACK = pathlib.Path(comfyui.__file__).parent
-SWITCH = ("checking", "gain", "lookahead", "prompts", "setup", "sharing.py")
+SWITCH = "checks cluster/sharing executor gain lookahead node_outputs prompts scheduler setup shared_forward workers"
 # A mismatch of the first three turns the switch off. The switch works without the others, and the tab names them.
 FEATURES_OF_SWITCH = (
     Feature.PACK,
@@ -58,7 +58,9 @@ def read_sources():
     """Returns the pack's source texts, by their paths within the pack."""
     paths = (file.relative_to(PACK) for file in PACK.rglob("*.py"))
     return {
-        path: (PACK / path).read_text(encoding="utf-8") for path in paths if path.parts[0] not in ("tests", "boundary")
+        path: (PACK / path).read_text(encoding="utf-8")
+        for path in paths
+        if {"tests", "boundary"}.isdisjoint(path.parts)
     }
 
 
@@ -155,17 +157,19 @@ class Table(unittest.TestCase):
 class Pack(unittest.TestCase):
     def test_its_source_has_no_unlisted_name(self):
         unlisted = unlisted_names.find_in_sources(read_sources().values())
-        self.assertEqual(unlisted, set(), "add these names to comfyui/boundary/table.py")
+        self.assertEqual(unlisted, set(), "add these names to comfyui/comfy_internals/boundary/table.py")
 
     def test_each_name_of_comfyui_is_listed_for_a_feature_of_its_user(self):
         of_switch = [entry for entry in boundary.ENTRIES if entry.feature in FEATURES_OF_SWITCH or entry.is_optional]
         unlisted = {}
         for path, source in read_sources().items():
-            is_switch = path.parts[0] in SWITCH
+            is_switch = path.as_posix().startswith(tuple(SWITCH.split())) and "confinement" not in path.parts
             used = used_names.find_used(source, is_switch)
             if names := used_names.find_unlisted(used, of_switch if is_switch else boundary.ENTRIES):
                 unlisted[str(path)] = sorted(names)
-        self.assertEqual(unlisted, {}, "add these names to boundary/table.py; the switch needs Feature.LOOKAHEAD")
+        self.assertEqual(
+            unlisted, {}, "add these names to comfy_internals/boundary/table.py; the switch needs Feature.LOOKAHEAD"
+        )
 
     def test_each_flag_that_a_child_sets_is_listed(self):
         flags = {
@@ -247,7 +251,7 @@ class TurnedOff(case.Connected):
         with without("comfy.model_management.unet_dtype"):
             self.assertRaisesRegex(NeedsLocalModel, "unet_dtype is missing", loading.loading(self.cluster).__enter__)
             header = {"name": "tiny", "tensors": []}
-            with mock.patch("comfyui.recording.headers.get", return_value=header):
+            with mock.patch("comfyui.split_model.recording.headers.get", return_value=header):
                 model = self.load()
             self.assertIn("unet_dtype is missing", model.forms.obstacle)
             self.assertTrue(torch.equal(self.sample(model), want))
@@ -261,7 +265,10 @@ class TurnedOff(case.Connected):
     def test_a_step_stays_together(self):
         sample = functools.partial(self.sample, self.load(), cfg=2.0, negative=case.server.condition(3, seed=2))
         want = sample()
-        with without("comfy.samplers._calc_cond_batch"), mock.patch("comfyui.forwards.runs.Run.notify") as notify:
+        with (
+            without("comfy.samplers._calc_cond_batch"),
+            mock.patch("comfyui.split_model.forwards.runs.Run.notify") as notify,
+        ):
             self.assertTrue(torch.equal(sample(), want))
         self.assertIn("stay together because of the changed sampling code", str(notify.call_args_list))
 
@@ -274,7 +281,10 @@ class TurnedOff(case.Connected):
         self.assertRegex(text, "^Sending tiles, batches and lists .* comfy.utils.tiled_scale_multidim is missing")
 
     def test_the_sidebar_names_it_without_a_cluster(self):
-        with without("comfy.utils.tiled_scale_multidim"), mock.patch("comfyui.connection.given", return_value=False):
+        with (
+            without("comfy.utils.tiled_scale_multidim"),
+            mock.patch("comfyui.cluster.connection.given", return_value=False),
+        ):
             content = sidebar.describe(self.cluster)
         self.assertEqual((content["state"], len(content["turned_off"])), ("no_connection", 1))
 

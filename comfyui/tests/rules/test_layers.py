@@ -4,42 +4,57 @@
 """The layers of the pack, which docs/contributing/architecture.md describes."""
 
 import ast
-import posixpath
-import re
 import string
 import unittest
 
 import sources
 
-from comfyui.endpoint import uploads
-from comfyui.host import values
-from comfyui.lookahead.reasons import Reason
+from comfyui.cluster.endpoint import uploads
+from comfyui.comfy_internals.host import values
+from comfyui.scheduler.reasons import Reason
 
-# Packages and root modules, the lowest layer first. A module may import its own layer and lower ones.
+# Folders and root modules, the lowest layer first. Each imports only earlier rows, so they have no import circle.
 LAYERS = (
-    "boundary confinement errors lru prestartup_script sentences wire",
-    "host refuse",
+    "errors lru prestartup_script sentences wire",
     "prompts",
-    "endpoint client cluster connection discovery late same sharing",
-    "gain",
-    "forwards",
-    "recording",
-    "handwritten bypass inside lora remote",
-    "weights",
-    "sampling",
-    "deferred",
-    "models patcher",
-    "node_classes demo gantt nodes text",
-    "setup",
-    "lookahead",
-    "checking",
-    "farm ui page",
-    "__init__ startup",
+    "comfy_internals",
+    "cluster",
+    "gain setup",
+    "split_model",
+    "nodes",
+    "scheduler",
+    "node_outputs",
+    "shared_forward",
+    "workers",
+    "executor lookahead",  # lookahead has only a worker's entry point, whose path users have stored.
+    "checks",
+    "farm sidebar",
+    "startup",
+    "__init__",
 )
 RANKS = {name: rank for rank, layer in enumerate(LAYERS) for name in layer.split()}
+# The order within a folder. A part may also import its own row. * stands for all parts that are not named.
+INNER_LAYERS = {
+    "comfy_internals": ("* boundary", "host"),
+    "split_model": (
+        "* refuse",
+        "forwards",
+        "recording",
+        "handwritten bypass inside lora remote",
+        "weights",
+        "sampling",
+        "deferred",
+        "models patcher",
+    ),
+    "scheduler": ("*", "view"),
+    "node_outputs": ("* calls", "variables", "outputs", "user_prompt"),
+    "workers": ("__init__ confinement", "protocol", "*", "child"),
+    "executor": ("__init__ driver", "*", "installation", "state"),
+}
+JOB_FOLDERS = ("scheduler/", "node_outputs/", "shared_forward/", "workers/")
+MAX_CIRCLE_FILES = 2
 
-CORE = "lookahead/core"
-VIEW = "lookahead/view"
+CORE = "scheduler"
 # The core may import only these. None of them has I/O, threads, a clock or random numbers.
 PURE_MODULES = set(
     "__future__ collections dataclasses enum functools hashlib itertools json math re statistics "
@@ -52,19 +67,56 @@ def find_unit(path):
     return path.partition("/")[0].removesuffix(".py")
 
 
-def list_imports(path, source):
-    """Yields the imported packages and root modules, also from functions and from imports for type checking.
+def list_imports(path, files):
+    """Yields the pack's files from which a file takes names, also in functions and for type checking.
 
     Only relative imports count, because ComfyUI names the pack after its folder. test_rules.py refuses absolute ones.
     """
-    for node in ast.walk(ast.parse(source)):
-        if isinstance(node, ast.ImportFrom) and node.level > path.count("/"):
-            yield from ((node.module or alias.name).partition(".")[0] for alias in node.names)
+    for node in ast.walk(ast.parse(files[path])):
+        if isinstance(node, ast.ImportFrom) and node.level:
+            module = [*path.split("/")[: -node.level], *(node.module.split(".") if node.module else [])]
+            for alias in node.names:
+                stems = ("/".join([*module, alias.name]), "/".join(module))
+                names = (stem + ending for stem in stems for ending in (".py", "/__init__.py"))
+                yield next((name for name in names if name in files), "__init__.py")
 
 
-def find_upward_imports(files):
-    imports = {(path, unit) for path, source in files.items() for unit in list_imports(path, source)}
-    return {(path, unit) for path, unit in imports if RANKS[unit] > RANKS[find_unit(path)]}
+def read_imports(files):
+    return {path: set(list_imports(path, files)) for path in files}
+
+
+def rank_within_folder(path):
+    folder, _, rest = path.partition("/")
+    ranks = {name: rank for rank, layer in enumerate(INNER_LAYERS.get(folder, ["*"])) for name in layer.split()}
+    return ranks.get(find_unit(rest), ranks["*"])
+
+
+def may_import(path, imported):
+    if find_unit(path) == find_unit(imported):
+        return rank_within_folder(imported) <= rank_within_folder(path)
+    return RANKS[find_unit(imported)] < RANKS[find_unit(path)]
+
+
+def find_upward_imports(imports):
+    return {(path, name) for path, names in imports.items() for name in names if not may_import(path, name)}
+
+
+def find_reachable(path, imports):
+    """Returns the files that a file imports, directly or through other files."""
+    reached = set()
+    pending = [path]
+    while pending:
+        found = imports[pending.pop()] - reached
+        reached |= found
+        pending += found
+    return reached
+
+
+def find_circles(imports):
+    """Returns the strongly connected components of the imports, without single files."""
+    reached = {path: find_reachable(path, imports) for path in imports}
+    circles = {frozenset(name for name in names if path in reached[name]) for path, names in reached.items()}
+    return circles - {frozenset()}
 
 
 def walk_at_run_time(node):
@@ -112,37 +164,57 @@ def list_multiple_assignments(source):
 
 
 class Layers(unittest.TestCase):
-    def setUp(self):
-        self.files = sources.read_files()
+    maxDiff = None
+
+    @classmethod
+    def setUpClass(cls):
+        cls.imports = read_imports(sources.read_files())
 
     def test_every_module_has_a_layer(self):
-        self.assertEqual(set(map(find_unit, self.files)), set(RANKS))
+        self.assertEqual(set(map(find_unit, self.imports)), set(RANKS))
 
     def test_no_import_points_upwards(self):
-        self.assertEqual(find_upward_imports(self.files), set())
+        self.assertEqual(find_upward_imports(self.imports), set())
+
+    def test_jobs_never_import_split_models(self):
+        paths = (path for path in self.imports if path.startswith(JOB_FOLDERS))
+        reached = {path: set(map(find_unit, find_reachable(path, self.imports))) for path in paths}
+        self.assertEqual([path for path, units in reached.items() if "split_model" in units], [])
+
+    def test_no_circle_has_more_than_two_files(self):
+        """The imports of a state.py do not count. It has no code, and names the classes of its own users."""
+        imports = {path: set() if sources.is_declaration(path) else names for path, names in self.imports.items()}
+        self.assertEqual([sorted(files) for files in find_circles(imports) if len(files) > MAX_CIRCLE_FILES], [])
+
+    def test_a_circle_is_found(self):
+        imports = {"a": {"b"}, "b": {"c"}, "c": {"a", "d"}, "d": set(), "e": {"a"}}
+        self.assertEqual(find_circles(imports), {frozenset("abc")})
 
     def test_every_kind_of_import_is_found(self):
         files = {
-            "wire.py": "from . import errors, ui as tab",
-            "host/__init__.py": "from ..ui.sidebar import describe",
-            "host/lazy.py": "def f():\n    from .. import ui",
-            "host/typed.py": "if TYPE_CHECKING:\n    from ..ui import sidebar",
-            "host/inner/nested.py": "from ... import ui",
+            "wire.py": "from . import sidebar as tab",
+            "lru.py": "from . import wire",
+            "cluster/__init__.py": "from ..sidebar.tab import describe",
+            "cluster/lazy.py": "def f():\n    from .. import sidebar",
+            "cluster/typed.py": "if TYPE_CHECKING:\n    from ..sidebar import tab",
+            "cluster/inner/nested.py": "from ... import sidebar",
+            "scheduler/pool.py": "from .view import rows",
         }
-        self.assertEqual(
-            find_upward_imports({**files, "host/own.py": "from . import ui"}), {(path, "ui") for path in files}
-        )
+        allowed = {"sidebar/__init__.py": "", "sidebar/tab.py": "from .. import wire", "scheduler/view/rows.py": ""}
+        self.assertEqual({path for path, _ in find_upward_imports(read_imports(files | allowed))}, set(files))
 
 
-class Lookahead(unittest.TestCase):
+class Jobs(unittest.TestCase):
     maxDiff = None
 
     def setUp(self):
         self.files = sources.read_files()
-        self.own_files = {path: source for path, source in self.files.items() if path.startswith("lookahead/")}
+        folders = (*JOB_FOLDERS, "executor/", "lookahead/")
+        paths = (path for path in self.files if path.startswith(folders) and "/confinement/" not in path)
+        self.own_files = {path: self.files[path] for path in paths}
 
     def test_the_core_is_pure(self):
-        imports = find_outside_imports(CORE, self.files) | find_outside_imports(VIEW, self.files)
+        imports = find_outside_imports(CORE, self.files)
         impure = {(path, name) for path, name in imports if name not in PURE_MODULES}
         self.assertEqual(impure, set(), "do this in the driver, and give the core an event with the result")
 
@@ -155,23 +227,6 @@ class Lookahead(unittest.TestCase):
             "plans/unused.py": "import torch",
         }
         self.assertEqual(find_outside_imports("core", files), {("plans/__init__.py", "time"), ("plans/c.py", "os")})
-
-    def test_each_folder_imports_only_earlier_ones(self):
-        names = re.findall(r"(?m)^    (\w+)  ", self.files["lookahead/__init__.py"])
-        ranks = {f"lookahead/{name}": rank for rank, name in enumerate(names)}
-
-        def find_folder(path):
-            return "/".join(posixpath.dirname(path).split("/")[:2])
-
-        self.assertEqual(set(map(find_folder, self.own_files)), {"lookahead", *ranks})
-
-        def rank(path):
-            """installation.py is above all folders. The other files beside it import none of them at run time."""
-            return len(ranks) if path == "lookahead/installation.py" else ranks.get(find_folder(path), -1)
-
-        importers = (path for path in self.own_files if path != "lookahead/state.py")
-        imports = {(path, name) for path in importers for name in resolve_imports(path, self.files)}
-        self.assertEqual({(path, name) for path, name in imports if rank(name) > rank(path)}, set())
 
     def test_each_reason_is_used_with_its_fields(self):
         """A missing field would raise an error only in the rare situation that has this reason."""

@@ -13,7 +13,7 @@ class Table(unittest.TestCase):
     def test_each_fault_applies_and_names_a_test(self):
         for name, fault in mutations.FAULTS.items():
             with self.subTest(name):
-                source = (mutations.PACK / "lookahead" / fault.file).read_text(encoding="utf-8")
+                source = (mutations.PACK / fault.file).read_text(encoding="utf-8")
                 compile(fault.apply(source), fault.file, "exec")
                 loader = unittest.TestLoader()
                 self.assertEqual(

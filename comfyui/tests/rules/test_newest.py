@@ -18,9 +18,9 @@ import torch
 from comfy import model_base
 from comfy.patcher_extension import CallbacksMP
 
-from comfyui import late
-from comfyui.host import state as host_state
-from comfyui.host import versions
+from comfyui.cluster import late
+from comfyui.comfy_internals.host import state as host_state
+from comfyui.comfy_internals.host import versions
 
 
 class Patcher(case.Connected):

@@ -21,10 +21,9 @@ from aiohttp import web
 from rig.scene import Scene
 from rig.workflows import MODEL, make_prompt
 
-from comfyui import page
-from comfyui.checking import workflow_routes
+from comfyui.checks import workflow_routes
 from comfyui.setup import route_table
-from comfyui.ui import sidebar
+from comfyui.sidebar import page, sidebar
 
 RECORDS = pathlib.Path(__file__).parents[1] / "testdata" / "released"
 WEB = pathlib.Path(__file__).parents[2] / "web"
@@ -68,7 +67,7 @@ def read_tab_states():
 
     def describe_and_keep(cluster):
         answers.append(("GET /distorch/sidebar", content := describe(cluster)))
-        answers.append(("GET /distorch/workflow-check", tab_scenes.checking_state.results.latest))
+        answers.append(("GET /distorch/workflow-check", tab_scenes.checks_state.results.latest))
         return content
 
     with mock.patch.object(sidebar, "describe", describe_and_keep):

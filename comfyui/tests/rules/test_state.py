@@ -18,36 +18,36 @@ from comfyui import startup
 # The variables that stay in their modules, by reason.
 EXCEPTIONS = {
     "it belongs to the call that one thread or task is running": (
-        "confinement/audit.py:_latest",
-        "deferred/prefetch.py:_thread",
-        "forwards/call_cache.py:_HANDLER",
-        "forwards/model_calls.py:_scheduling",
-        "forwards/outcome.py:_COLLECTED",
+        "workers/confinement/audit.py:_latest",
+        "split_model/deferred/prefetch.py:_thread",
+        "comfy_internals/host/call_cache.py:_HANDLER",
+        "split_model/forwards/model_calls.py:_scheduling",
+        "split_model/forwards/outcome.py:_COLLECTED",
         "gain/timing.py:_RUNNING",
-        "lookahead/driver/planning/remote_loras.py:_IS_LOADING",
-        "lookahead/executor/adapter.py:_own_flight",
-        "lookahead/executor/counting.py:_COUNTER",
-        "models/vae_batches.py:_thread",
-        "recording/api.py:recorder.thread.recorder",
-        "recording/loading.py:_thread",
-        "recording/pack_weights.py:_thread",
-        "recording/recorder.py:thread",
+        "executor/driver/remote_loras.py:_IS_LOADING",
+        "workers/running/adapter.py:_own_flight",
+        "executor/counting.py:_COUNTER",
+        "split_model/models/vae_batches.py:_thread",
+        "split_model/recording/api.py:recorder.thread.recorder",
+        "split_model/recording/loading.py:_thread",
+        "split_model/recording/pack_weights.py:_thread",
+        "split_model/recording/recorder.py:thread",
     ),
     "it only memoises a function for which functools.cache does not fit": (
-        "recording/graph.py:_recent",
-        "recording/recorder.py:chosen",
-        "same.py:_known",
+        "split_model/recording/graph.py:_recent",
+        "split_model/recording/recorder.py:chosen",
+        "cluster/same.py:_known",
     ),
-    "it is filled once, before the other modules can be imported": ("boundary/__init__.py:notices",),
+    "it is filled once, before the other modules can be imported": ("comfy_internals/boundary/__init__.py:notices",),
     "it stays empty if the pack is turned off": (
         "__init__.py:NODE_CLASS_MAPPINGS",
         "__init__.py:NODE_DISPLAY_NAME_MAPPINGS",
     ),
     "the recorder uses only its order or identity": (
-        "recording/recorder.py:_positions",
-        "recording/recorder.py:OUTSIDE",
+        "split_model/recording/recorder.py:_positions",
+        "split_model/recording/recorder.py:OUTSIDE",
     ),
-    "it is the time of ComfyUI's start": ("lookahead/driver/planning/sources.py:START_TIME",),
+    "it is the time of ComfyUI's start": ("workers/planning/sources.py:START_TIME",),
 }
 # The calls that may make a constant. The result of any other call counts as state.
 CONSTANT_CALLS = re.compile(
@@ -124,11 +124,7 @@ def find_state(source: str, modules: Container[str] = ()) -> set[str]:
 
 def list_declared() -> list[tuple[str, str]]:
     """Returns each declared object: the name of its state.py in startup.py, and its own name."""
-    aliases = [
-        file.replace("/", "_").removesuffix(".py")
-        for file in sources.read_files()
-        if re.fullmatch(r"\w+/state\.py", file)
-    ]
+    aliases = [file.split("/")[-2] + "_state" for file in sources.read_files() if sources.is_declaration(file)]
     return [(alias, name) for alias in aliases for name in getattr(startup, alias).__annotations__]
 
 
@@ -165,7 +161,8 @@ class State(unittest.TestCase):
     def test_one_module_looks_up_the_server(self) -> None:
         lookup = re.compile(r"PromptServer\b.*\binstance")
         self.assertEqual(
-            [file for file, source in sources.read_files().items() if lookup.search(source)], ["host/running_prompt.py"]
+            [file for file, source in sources.read_files().items() if lookup.search(source)],
+            ["comfy_internals/host/running_prompt.py"],
         )
 
     def test_loading_the_pack_again_keeps_the_state(self) -> None:

@@ -5,11 +5,11 @@
 
 from scripted import KERNEL_ERROR, Script, make_household
 
-from comfyui.lookahead.core import events
-from comfyui.lookahead.core.retries import backoffs
-from comfyui.lookahead.core.retries.backoffs import Attempt, Scope
-from comfyui.lookahead.core.retries.failures import Failure
-from comfyui.lookahead.core.workers.job import Purpose
+from comfyui.scheduler import events
+from comfyui.scheduler.retries import backoffs
+from comfyui.scheduler.retries.backoffs import Attempt, Scope
+from comfyui.scheduler.retries.failures import Failure
+from comfyui.scheduler.workers.job import Purpose
 from scheduler.test_direct_jobs import SecondGPU
 
 KILLED = Failure("process", "the process with ComfyUI's code has ended there", "exit code -1")

@@ -13,20 +13,19 @@ import torch
 from prompts import node, sampler
 from scripted import SECOND_GPU, Script, make_gpu, node_error
 
-from comfyui.checking import automatic, model_changes, rounding, status, verdict
-from comfyui.lookahead.core import actions, events
-from comfyui.lookahead.core.gpus import Household
-from comfyui.lookahead.core.workers.job import Reference
-from comfyui.lookahead.core.workers import checks
-from comfyui.lookahead.core.workers.job import Purpose
-from comfyui.lookahead.driver.effects import Effects
-from comfyui.lookahead.driver.job_data.preparation import JobData
-from comfyui.lookahead.driver.planning import files
-from comfyui.lookahead.driver.planning.plans import Entry
-from comfyui.lookahead.driver.processes.repeats import OwnResult, OwnResults, Repeat
-from comfyui.lookahead.outputs import replaced_code
-from comfyui.lookahead.view import health
+from comfyui.checks import automatic, model_changes, rounding, status, verdict
+from comfyui.executor.driver.effects import Effects
+from comfyui.node_outputs.outputs import replaced_code
 from comfyui.prompts import graph
+from comfyui.scheduler import actions, events
+from comfyui.scheduler.gpus import Household
+from comfyui.scheduler.view import health
+from comfyui.scheduler.workers import checks
+from comfyui.scheduler.workers.job import Purpose, Reference
+from comfyui.workers.job_data.preparation import JobData
+from comfyui.workers.planning import files
+from comfyui.workers.planning.plans import Entry
+from comfyui.workers.processes.repeats import OwnResult, OwnResults, Repeat
 
 X = torch.zeros(4)
 IMAGE = torch.full((1, 2, 2, 3), 0.5)

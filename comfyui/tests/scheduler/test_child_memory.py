@@ -10,8 +10,8 @@ from unittest import mock
 import torch
 from scripted import NO_RAM, SECOND_GPU, Script
 
-from comfyui.lookahead.driver.hardware import memory
-from comfyui.lookahead.driver.processes import job_errors
+from comfyui.workers.hardware import memory
+from comfyui.workers.processes import job_errors
 
 MIB = 1 << 20
 

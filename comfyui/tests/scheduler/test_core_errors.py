@@ -14,16 +14,16 @@ import execution
 from simulation import household, invariants
 from simulation.world import World
 
-from comfyui.lookahead.core import actions, events, scheduler
-from comfyui.lookahead.core.placement.routes import Route
-from comfyui.lookahead.core.queued import Queued
-from comfyui.lookahead.core.retries import stalls
-from comfyui.lookahead.core.workers.pool import Awaited
-from comfyui.lookahead.driver.dispatcher import Dispatcher
-from comfyui.lookahead.executor import turn
-from comfyui.lookahead.executor.followed_prompt import FollowedPrompt
-from comfyui.lookahead.executor.running import RunningPrompt
+from comfyui.executor import turn
+from comfyui.executor.driver.dispatcher import Dispatcher
+from comfyui.executor.followed_prompt import FollowedPrompt
+from comfyui.executor.running import RunningPrompt
 from comfyui.prompts.plan import Plan
+from comfyui.scheduler import actions, events, scheduler
+from comfyui.scheduler.placement.routes import Route
+from comfyui.scheduler.queued import Queued
+from comfyui.scheduler.retries import stalls
+from comfyui.scheduler.workers.pool import Awaited
 
 HANDLERS = {**scheduler.HANDLERS, **scheduler.TURN_HANDLERS}
 
@@ -115,7 +115,7 @@ class Driver(unittest.TestCase):
         poller = self.dispatcher.poller
         poller.plan = mock.Mock(side_effect=[KeyError("a bug"), KeyError("a bug"), SystemExit])
         poller.wake()
-        with mock.patch("comfyui.lookahead.driver.polling.time"), self.assertRaises(SystemExit):
+        with mock.patch("comfyui.executor.driver.polling.time"), self.assertRaises(SystemExit):
             poller._plan_forever()
         self.assertEqual(self.read_routed_gpu(), "")
 

@@ -8,13 +8,13 @@ import dataclasses
 from prompts import node, prompt, sampler
 from scripted import NO_RAM, STEPS, SWITCH_ON, Script, make_gpu
 
-from comfyui.lookahead.core import actions, events
-from comfyui.lookahead.core.gpus import Household
-from comfyui.lookahead.core.queued import RUN_ON_KEY, Held
-from comfyui.lookahead.core.retries.failures import Failure
-from comfyui.lookahead.core.workers import pool
-from comfyui.lookahead.core.workers.job import Purpose
-from comfyui.lookahead.core.workers.worker import Stage
+from comfyui.scheduler import actions, events
+from comfyui.scheduler.gpus import Household
+from comfyui.scheduler.queued import RUN_ON_KEY, Held
+from comfyui.scheduler.retries.failures import Failure
+from comfyui.scheduler.workers import pool
+from comfyui.scheduler.workers.job import Purpose
+from comfyui.scheduler.workers.worker import Stage
 
 NAME = "den/cuda:1"
 SECOND = make_gpu(NAME, uuid="second", direct_obstacle="", is_local=True, device="cuda:1", memory_bytes=8, free_bytes=8)

@@ -6,10 +6,10 @@
 from prompts import node
 from scripted import SWITCH_ON, Script, make_gpu
 
-from comfyui.lookahead.core import actions, events, options
-from comfyui.lookahead.core.gpus import Household
-from comfyui.lookahead.core.retries.failures import Failure
-from comfyui.lookahead.core.timing.forecast import HERE
+from comfyui.scheduler import actions, events, options
+from comfyui.scheduler.gpus import Household
+from comfyui.scheduler.retries.failures import Failure
+from comfyui.scheduler.timing.forecast import HERE
 
 NAME = "den/cuda:1"
 SECOND = make_gpu(NAME, uuid="second", direct_obstacle="", is_local=True, device="cuda:1", memory_bytes=8, free_bytes=8)

@@ -22,17 +22,17 @@ from prompts import node, plan_of, unchanged
 from scripted import make_gpu
 from simulation import household, replay, world
 
-from comfyui.checking import report_events
-from comfyui.lookahead.core import actions, events, scheduler
-from comfyui.lookahead.core.gpus import Household, Identity
-from comfyui.lookahead.core.placement.origins import StoredOrigins
-from comfyui.lookahead.core.queued import Held, Queued
-from comfyui.lookahead.core.records import File
-from comfyui.lookahead.core.retries.failures import Failure
-from comfyui.lookahead.core.workers.job import Reference
-from comfyui.lookahead.core.timing.estimates import TOGETHER
-from comfyui.lookahead.driver import event_log
-from comfyui.lookahead.driver.processes.repeats import OwnResult, OwnResults
+from comfyui.checks import report_events
+from comfyui.executor.driver import event_log
+from comfyui.scheduler import actions, events, scheduler
+from comfyui.scheduler.gpus import Household, Identity
+from comfyui.scheduler.placement.origins import StoredOrigins
+from comfyui.scheduler.queued import Held, Queued
+from comfyui.scheduler.records import File
+from comfyui.scheduler.retries.failures import Failure
+from comfyui.scheduler.timing.estimates import TOGETHER
+from comfyui.scheduler.workers.job import Reference
+from comfyui.workers.processes.repeats import OwnResult, OwnResults
 
 UUID = "GPU-8f3a6c1e-4b2d-4e6f-9a1c-123456789012"
 
@@ -174,7 +174,7 @@ class Log(unittest.TestCase):
     def test_a_report_cannot_name_another_class(self):
         self.tick(1)
         (segment,) = save(self.log)
-        for name in ("setup.routes.Routes", "lookahead.core.state.Mapping"):
-            shapes = [shape.replace("lookahead.core.state.State", name) for shape in segment["shapes"]]
+        for name in ("setup.routes.Routes", "scheduler.state.Mapping"):
+            shapes = [shape.replace("scheduler.state.State", name) for shape in segment["shapes"]]
             with self.assertRaisesRegex(ValueError, "the core has no class"):
                 next(replay.replay({**segment, "shapes": shapes}))

@@ -5,8 +5,8 @@
 
 from scripted import Script, make_gpu
 
-from comfyui.lookahead.core import actions, events
-from comfyui.lookahead.core.gpus import Household
+from comfyui.scheduler import actions, events
+from comfyui.scheduler.gpus import Household
 
 
 class Memory(Script):

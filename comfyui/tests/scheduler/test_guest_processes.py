@@ -8,11 +8,11 @@ import math
 from prompts import node
 from scripted import NO_RAM, Script, make_household
 
-from comfyui.lookahead.core import actions, events
-from comfyui.lookahead.core.options import Imports
-from comfyui.lookahead.core.retries.failures import Failure
-from comfyui.lookahead.core.workers.job import Purpose
-from comfyui.lookahead.driver.planning.plans import Entry
+from comfyui.scheduler import actions, events
+from comfyui.scheduler.options import Imports
+from comfyui.scheduler.retries.failures import Failure
+from comfyui.scheduler.workers.job import Purpose
+from comfyui.workers.planning.plans import Entry
 
 
 class GuestProcesses(Script):

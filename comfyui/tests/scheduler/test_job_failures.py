@@ -7,10 +7,10 @@ import dataclasses
 
 from scripted import KERNEL_ERROR, SECOND_GPU, Script, make_gpu
 
-from comfyui.lookahead.core import actions, events
-from comfyui.lookahead.core.gpus import Household, Identity
-from comfyui.lookahead.core.retries.failures import Failure
-from comfyui.lookahead.core.workers import pool
+from comfyui.scheduler import actions, events
+from comfyui.scheduler.gpus import Household, Identity
+from comfyui.scheduler.retries.failures import Failure
+from comfyui.scheduler.workers import pool
 
 
 class Starts(Script):

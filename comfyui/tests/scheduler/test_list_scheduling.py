@@ -6,9 +6,9 @@
 import random
 import unittest
 
-from comfyui.lookahead.core.placement import schedule
-from comfyui.lookahead.core.placement.schedule import Assignment, Slot, Underway
-from comfyui.lookahead.core.timing.forecast import Cost, forecast_shared_speedup
+from comfyui.scheduler.placement import schedule
+from comfyui.scheduler.placement.schedule import Assignment, Slot, Underway
+from comfyui.scheduler.timing.forecast import Cost, forecast_shared_speedup
 
 
 def make_entry(seconds_on=(), local_seconds=1.0, adoption_seconds=0.0, **fields):

@@ -6,7 +6,7 @@
 from prompts import plan_of
 from scripted import SWITCH_ON, Script, node_error
 
-from comfyui.lookahead.core.workers import planning
+from comfyui.scheduler.workers import planning
 
 
 class NextImage(Script):

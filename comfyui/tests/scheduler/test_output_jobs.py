@@ -8,9 +8,9 @@ import dataclasses
 from prompts import node
 from scripted import SWITCH_ON, Script, make_gpu
 
-from comfyui.lookahead.core import events
-from comfyui.lookahead.core.gpus import Household
-from comfyui.lookahead.core.retries.failures import Failure
+from comfyui.scheduler import events
+from comfyui.scheduler.gpus import Household
+from comfyui.scheduler.retries.failures import Failure
 from scheduler.test_direct_only import NAME, SECOND
 
 LOADER = {"unet_name": "large.safetensors", "weight_dtype": "default"}

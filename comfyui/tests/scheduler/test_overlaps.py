@@ -5,7 +5,7 @@
 
 from scripted import Script
 
-from comfyui.lookahead.core import events
+from comfyui.scheduler import events
 
 
 class Overlaps(Script):

@@ -10,12 +10,12 @@ from unittest import mock
 from simulation import scenes
 from simulation.household import Model, Prompt
 
-from comfyui.lookahead.core import actions, events, options
-from comfyui.lookahead.core.placement.division import divide
-from comfyui.lookahead.core.retries import backoffs
-from comfyui.lookahead.core.timing.forecast import HERE
-from comfyui.lookahead.core.workers.job import Purpose
-from comfyui.lookahead.view import health, route_view
+from comfyui.scheduler import actions, events, options
+from comfyui.scheduler.placement.division import divide
+from comfyui.scheduler.retries import backoffs
+from comfyui.scheduler.timing.forecast import HERE
+from comfyui.scheduler.view import health, route_view
+from comfyui.scheduler.workers.job import Purpose
 
 GUIDED = Model("guided", steps=20, step_seconds=0.6, load_seconds=4.0, forwards_per_step=2)
 OTHER = GUIDED._replace(name="other")

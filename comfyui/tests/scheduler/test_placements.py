@@ -7,12 +7,12 @@ import dataclasses
 
 from scripted import KERNEL_ERROR, Script, make_gpu
 
-from comfyui.lookahead.core import actions, events
-from comfyui.lookahead.core.gpus import Household
-from comfyui.lookahead.core.placement.routes import Engine
-from comfyui.lookahead.core.queued import RUN_ON_KEY
-from comfyui.lookahead.core.timing.forecast import HERE
-from comfyui.lookahead.reasons import Reason
+from comfyui.scheduler import actions, events
+from comfyui.scheduler.gpus import Household
+from comfyui.scheduler.placement.routes import Engine
+from comfyui.scheduler.queued import RUN_ON_KEY
+from comfyui.scheduler.reasons import Reason
+from comfyui.scheduler.timing.forecast import HERE
 
 ATTIC = "attic"
 

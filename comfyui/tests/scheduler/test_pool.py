@@ -8,12 +8,12 @@ import math
 from prompts import node, prompt, sampler
 from scripted import SECOND_GPU, Script, make_gpu, make_household
 
-from comfyui.lookahead.core import actions, events
-from comfyui.lookahead.core.gpus import Household
-from comfyui.lookahead.core.retries import failures, stalls
-from comfyui.lookahead.core.workers import lifetimes, planning, pool
-from comfyui.lookahead.core.workers.pool import Awaited
-from comfyui.lookahead.driver.planning.plans import Entry
+from comfyui.scheduler import actions, events
+from comfyui.scheduler.gpus import Household
+from comfyui.scheduler.retries import failures, stalls
+from comfyui.scheduler.workers import lifetimes, planning, pool
+from comfyui.scheduler.workers.pool import Awaited
+from comfyui.workers.planning.plans import Entry
 
 START_SECONDS = stalls.LIMITS[Awaited.READINESS]
 PROGRESS_SECONDS = stalls.LIMITS[Awaited.PROGRESS]

@@ -5,11 +5,11 @@
 
 from scripted import SECOND_GPU, Script
 
-from comfyui.lookahead.core import events, recording
-from comfyui.lookahead.core.placement.routes import Engine
-from comfyui.lookahead.core.records import File
-from comfyui.lookahead.executor.prompt_record import describe_sampling, list_files
-from comfyui.lookahead.view import route_view
+from comfyui.executor.prompt_record import describe_sampling, list_files
+from comfyui.scheduler import events, recording
+from comfyui.scheduler.placement.routes import Engine
+from comfyui.scheduler.records import File
+from comfyui.scheduler.view import route_view
 
 
 class Records(Script):

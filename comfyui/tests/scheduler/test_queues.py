@@ -7,11 +7,11 @@
 from prompts import node, plan_of, prompt
 from scripted import Script
 
-from comfyui.lookahead.core import actions, events
-from comfyui.lookahead.core.gpus import Household
-from comfyui.lookahead.core.placement import choices
-from comfyui.lookahead.core.retries.failures import Failure
-from comfyui.lookahead.core.workers import planning
+from comfyui.scheduler import actions, events
+from comfyui.scheduler.gpus import Household
+from comfyui.scheduler.placement import choices
+from comfyui.scheduler.retries.failures import Failure
+from comfyui.scheduler.workers import planning
 
 OUTAGE = Failure("connection", "attic is unreachable", "")
 

@@ -5,11 +5,11 @@
 
 from scripted import KERNEL_ERROR, SECOND_GPU, Script, make_gpu
 
-from comfyui.lookahead.core import actions, events
-from comfyui.lookahead.core.gpus import Household
-from comfyui.lookahead.core.options import Permissions
-from comfyui.lookahead.core.retries.failures import Failure
-from comfyui.lookahead.core.workers.job import Purpose
+from comfyui.scheduler import actions, events
+from comfyui.scheduler.gpus import Household
+from comfyui.scheduler.options import Permissions
+from comfyui.scheduler.retries.failures import Failure
+from comfyui.scheduler.workers.job import Purpose
 from comfyui.setup import readiness_screen
 
 

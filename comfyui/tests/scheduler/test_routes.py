@@ -14,25 +14,24 @@ from unittest import mock
 from prompts import CLASSES, node, sampler
 from scripted import KERNEL_ERROR, STEPS, Script, make_gpu
 
-from comfyui.lookahead.core import actions, events
-from comfyui.lookahead.core.gpus import Household
-from comfyui.lookahead.core.options import Settings
-from comfyui.lookahead.core.placement import origins
-from comfyui.lookahead.core.placement.origins import Origin, StoredOrigins
-from comfyui.lookahead.core.placement.routes import Cause, Engine
-from comfyui.lookahead.core.queued import Held
-from comfyui.lookahead.core.retries.failures import Failure
-from comfyui.lookahead.core.workers.job import Reference
-from comfyui.lookahead.core.timing import forecast, route_times
-from comfyui.lookahead.core.timing.estimates import TOGETHER, Estimate, Estimates
-from comfyui.lookahead.core.timing.forecast import HERE
-from comfyui.lookahead.core.timing.times import Key, StoredTimes
-from comfyui.lookahead.core.workers.job import Purpose
-from comfyui.lookahead.driver import stored_origins
-from comfyui.lookahead.driver.planning import input_files
-from comfyui.lookahead.driver.planning.plans import Entry
-from comfyui.lookahead.view import route_view
+from comfyui.executor.driver import stored_origins
 from comfyui.prompts.plan import NodeClass
+from comfyui.scheduler import actions, events
+from comfyui.scheduler.gpus import Household
+from comfyui.scheduler.options import Settings
+from comfyui.scheduler.placement import origins
+from comfyui.scheduler.placement.origins import Origin, StoredOrigins
+from comfyui.scheduler.placement.routes import Cause, Engine
+from comfyui.scheduler.queued import Held
+from comfyui.scheduler.retries.failures import Failure
+from comfyui.scheduler.timing import forecast, route_times
+from comfyui.scheduler.timing.estimates import TOGETHER, Estimate, Estimates
+from comfyui.scheduler.timing.forecast import HERE
+from comfyui.scheduler.timing.times import Key, StoredTimes
+from comfyui.scheduler.view import route_view
+from comfyui.scheduler.workers.job import Purpose, Reference
+from comfyui.workers.planning import input_files
+from comfyui.workers.planning.plans import Entry
 
 ATTIC = "attic"
 NOBODY = Household(nodes=("attic", "den"))

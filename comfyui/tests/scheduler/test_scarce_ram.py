@@ -5,10 +5,10 @@
 
 from scripted import make_gpu
 
-from comfyui.lookahead.core import events
-from comfyui.lookahead.core.gpus import Household
-from comfyui.lookahead.core.timing.estimates import Estimate, Estimates
-from comfyui.lookahead.core.timing.forecast import HERE
+from comfyui.scheduler import events
+from comfyui.scheduler.gpus import Household
+from comfyui.scheduler.timing.estimates import Estimate, Estimates
+from comfyui.scheduler.timing.forecast import HERE
 from scheduler.test_routes import ATTIC, Routes
 
 

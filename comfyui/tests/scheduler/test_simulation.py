@@ -15,12 +15,12 @@ from simulation.household import GPU, OWN_GPU, VARIANTS, Household, Model, Outag
 from simulation.workflows import PACK_TEXT
 from simulation.world import World
 
-from comfyui.host import user_settings
-from comfyui.lookahead.core import actions, events, options
-from comfyui.lookahead.core.timing.forecast import STEP
-from comfyui.lookahead.core.timing.times import Key
-from comfyui.lookahead.driver import settings
+from comfyui.comfy_internals.host import user_settings
+from comfyui.scheduler import actions, events, options
+from comfyui.scheduler.timing.forecast import STEP
+from comfyui.scheduler.timing.times import Key
 from comfyui.setup import switch
+from comfyui.workers import settings
 
 CORE = os.path.dirname(events.__file__)
 MODEL = Model("model")

@@ -11,16 +11,16 @@ from unittest import mock
 from prompts import sampler
 from scripted import Script
 
-from comfyui.lookahead.core import actions, events
-from comfyui.lookahead.core.actions import Choice
-from comfyui.lookahead.core.gpus import Household
-from comfyui.lookahead.core.queued import RUN_ON_KEY
-from comfyui.lookahead.core.retries import stalls
-from comfyui.lookahead.core.timing.forecast import HERE
-from comfyui.lookahead.core.workers.pool import Awaited
-from comfyui.lookahead.driver.processes import process
-from comfyui.lookahead.executor import turn
-from comfyui.lookahead.executor.running import RunningPrompt
+from comfyui.executor import turn
+from comfyui.executor.running import RunningPrompt
+from comfyui.scheduler import actions, events
+from comfyui.scheduler.actions import Choice
+from comfyui.scheduler.gpus import Household
+from comfyui.scheduler.queued import RUN_ON_KEY
+from comfyui.scheduler.retries import stalls
+from comfyui.scheduler.timing.forecast import HERE
+from comfyui.scheduler.workers.pool import Awaited
+from comfyui.workers.processes import process
 from scheduler.test_direct_only import SECOND
 from scheduler.test_output_jobs import DETAILER
 from scheduler.test_routes import ATTIC, OTHER_MODEL, Routes

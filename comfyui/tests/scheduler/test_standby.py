@@ -7,12 +7,12 @@ import dataclasses
 
 from scripted import NO_RAM
 
-from comfyui.lookahead.core import actions, events
-from comfyui.lookahead.core.retries import failures, stalls
-from comfyui.lookahead.core.timing.estimates import TOGETHER, Estimate
-from comfyui.lookahead.core.timing.forecast import HERE
-from comfyui.lookahead.core.workers import ownership, pool
-from comfyui.lookahead.core.workers.worker import Stage
+from comfyui.scheduler import actions, events
+from comfyui.scheduler.retries import failures, stalls
+from comfyui.scheduler.timing.estimates import TOGETHER, Estimate
+from comfyui.scheduler.timing.forecast import HERE
+from comfyui.scheduler.workers import ownership, pool
+from comfyui.scheduler.workers.worker import Stage
 from scheduler import test_routes, test_video_routes
 from scheduler.test_routes import ATTIC, estimate
 

@@ -9,10 +9,10 @@ import unittest
 from prompts import node, plan_of, sampler, unchanged
 
 from comfyui.gain.steps import RECENT_GAPS, StepTimer
-from comfyui.lookahead.core.retries import stalls
-from comfyui.lookahead.core.timing import forecast
-from comfyui.lookahead.core.timing.forecast import HERE, Forecast
-from comfyui.lookahead.core.timing.pace import Change, Pace
+from comfyui.scheduler.retries import stalls
+from comfyui.scheduler.timing import forecast
+from comfyui.scheduler.timing.forecast import HERE, Forecast
+from comfyui.scheduler.timing.pace import Change, Pace
 
 
 def plan_with(**changes):

@@ -8,12 +8,12 @@ import dataclasses
 from prompts import node
 from scripted import SECOND_GPU, SWITCH_ON, Script, make_household, node_error
 
-from comfyui.lookahead.core import actions, events
-from comfyui.lookahead.core.gpus import Household
-from comfyui.lookahead.core.options import Imports
-from comfyui.lookahead.core.workers.job import Purpose
-from comfyui.lookahead.view.activities import Copy
 from comfyui.prompts.plan import Plan
+from comfyui.scheduler import actions, events
+from comfyui.scheduler.gpus import Household
+from comfyui.scheduler.options import Imports
+from comfyui.scheduler.view.activities import Copy
+from comfyui.scheduler.workers.job import Purpose
 
 
 class WarmUps(Script):

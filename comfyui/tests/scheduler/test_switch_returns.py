@@ -11,11 +11,11 @@ from unittest import mock
 from prompts import plan_of, sampler
 from scripted import STEPS, Script
 
+from comfyui.executor.running import RunningPrompt
+from comfyui.executor.substituter import Substituter
+from comfyui.executor.turn import Turn
 from comfyui.gain.queues import Queues
-from comfyui.lookahead.core import events
-from comfyui.lookahead.executor.running import RunningPrompt
-from comfyui.lookahead.executor.substituter import Substituter
-from comfyui.lookahead.executor.turn import Turn
+from comfyui.scheduler import events
 
 
 class WholeTimes(Script):

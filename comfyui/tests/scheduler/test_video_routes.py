@@ -13,20 +13,20 @@ from simulation import workflows
 from simulation.household import GPU, OWN_GPU, VARIANTS, Household, Model, Prompt
 from simulation.world import World
 
-from comfyui.checking import rounding, verdict
-from comfyui.host import speed
-from comfyui.lookahead.core import actions, events
-from comfyui.lookahead.core.options import Settings
-from comfyui.lookahead.core.placement import routing, situations
-from comfyui.lookahead.core.placement.routes import GroupDoubt
-from comfyui.lookahead.core.placement.switch import SAGE_NODE
-from comfyui.lookahead.core.timing.estimates import TOGETHER, Estimate, Estimates
-from comfyui.lookahead.core.timing.forecast import HERE
-from comfyui.lookahead.driver import stored_origins
-from comfyui.lookahead.driver.planning.plans import Entry
-from comfyui.lookahead.executor import substitution
+from comfyui.checks import rounding, verdict
+from comfyui.comfy_internals.host import speed
+from comfyui.executor import substitution
+from comfyui.executor.driver import stored_origins
 from comfyui.prompts import sizes
 from comfyui.prompts.sharing import Sharing
+from comfyui.scheduler import actions, events
+from comfyui.scheduler.options import Settings
+from comfyui.scheduler.placement import routing, situations
+from comfyui.scheduler.placement.routes import GroupDoubt
+from comfyui.scheduler.placement.switch import SAGE_NODE
+from comfyui.scheduler.timing.estimates import TOGETHER, Estimate, Estimates
+from comfyui.scheduler.timing.forecast import HERE
+from comfyui.workers.planning.plans import Entry
 
 from . import test_routes
 from .test_routes import ATTIC, OTHER_MODEL, estimate

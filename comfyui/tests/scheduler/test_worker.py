@@ -6,7 +6,7 @@
 import itertools
 import unittest
 
-from comfyui.lookahead.core.workers.worker import IllegalTransition, Stage, Trigger, Worker
+from comfyui.scheduler.workers.worker import IllegalTransition, Stage, Trigger, Worker
 
 # By stage: the triggers that lead a new worker there, and the stage after each legal trigger.
 ROWS = {

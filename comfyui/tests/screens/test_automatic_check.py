@@ -15,10 +15,10 @@ from unittest import mock
 
 import torch
 
-from comfyui.checking import status, store, verdict
-from comfyui.lookahead.calls import model_setup
-from comfyui.lookahead.core import gpus as core_gpus
-from comfyui.lookahead.driver.hardware import gpus
+from comfyui.checks import status, store, verdict
+from comfyui.node_outputs.calls import model_setup
+from comfyui.scheduler import gpus as core_gpus
+from comfyui.workers.hardware import gpus
 
 GPU = {
     "name": "cuda:0",

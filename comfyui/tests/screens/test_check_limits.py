@@ -8,7 +8,7 @@ import unittest
 
 import torch
 
-from comfyui.checking import rounding, verdict
+from comfyui.checks import rounding, verdict
 
 WIDTH = 64
 FP8 = torch.float8_e4m3fn

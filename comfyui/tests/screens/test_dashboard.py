@@ -13,9 +13,9 @@ from unittest import mock
 import case
 from aiohttp import web
 
-from comfyui import connection
+from comfyui.cluster import connection
 from comfyui.setup import state as setup_state
-from comfyui.ui import dashboard
+from comfyui.sidebar import dashboard
 
 # It stands for `distorch open --pipe`.
 PROGRAM = """

@@ -11,9 +11,10 @@ import subprocess
 import unittest
 from unittest import mock
 
-from comfyui import NODE_CLASS_MAPPINGS, nodes
-from comfyui.cluster import Listing
-from comfyui.endpoint import state as endpoint_state
+from comfyui import NODE_CLASS_MAPPINGS
+from comfyui.cluster.cluster import Listing
+from comfyui.cluster.endpoint import state as endpoint_state
+from comfyui.nodes import nodes
 
 THERE, BACK = "distorch.moveLoadersToCluster", "distorch.moveLoadersBack"
 ALL = "distorch.moveAllLoadersToCluster"

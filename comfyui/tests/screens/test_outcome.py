@@ -14,10 +14,10 @@ from unittest import mock
 import case
 import server
 
-from comfyui import nodes
-from comfyui.endpoint import state as endpoint_state
-from comfyui.forwards import outcome
+from comfyui.cluster.endpoint import state as endpoint_state
 from comfyui.gain import keys, timing
+from comfyui.nodes import nodes
+from comfyui.split_model.forwards import outcome
 
 BOTH = [{"node_name": "attic", "share": 0.37}, {"node_name": "den", "share": 0.63}]
 DEN = [{"node_name": "den", "share": 1.0}]
@@ -135,7 +135,7 @@ class Sampling(case.Connected):
         page = types.SimpleNamespace(last_node_id="7", send_progress_text=lambda text, _: self.shown.append(text))
         for patch in (
             mock.patch.object(server, "PromptServer", types.SimpleNamespace(instance=page), create=True),
-            mock.patch("comfyui.late.LONG_SECONDS", 600),
+            mock.patch("comfyui.cluster.late.LONG_SECONDS", 600),
         ):
             patch.start()
             self.addCleanup(patch.stop)

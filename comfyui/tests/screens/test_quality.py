@@ -16,9 +16,9 @@ from PIL import Image
 
 from comfyui import NODE_CLASS_MAPPINGS, wire
 from comfyui.errors import ClusterError
-from comfyui.node_classes import quality_prompt, quality_report, quality_timer
-from comfyui.node_classes import state as node_classes_state
-from comfyui.node_classes.quality_prompt import Method
+from comfyui.nodes import quality_prompt, quality_report, quality_timer
+from comfyui.nodes import state as nodes_state
+from comfyui.nodes.quality_prompt import Method
 from comfyui.prompts.graph import ancestors
 
 OUTPUTS = {"Text": "CONDITIONING", "Sample": "LATENT", "Decode": "IMAGE", "Scale": "IMAGE"}
@@ -95,11 +95,11 @@ class Rendering(case.Connected):
             self.assertTrue(torch.equal(self.sample(timed, callback=lambda step, *_: steps.append(step)), plain))
         self.assertEqual([call.args[2].forwards for call in start.call_args_list], [1, 3, 3, 3])
         self.assertEqual(steps, [0, 1, 2])
-        self.assertEqual(node_classes_state.sampling_times.take_seconds("key"), self.cluster.last_image.seconds)
+        self.assertEqual(nodes_state.sampling_times.take_seconds("key"), self.cluster.last_image.seconds)
 
     def compare(self, exact, method):
         inputs = {"exact": [exact], "method": [method], "state_bits": [3], "parallel_steps": [False]}
-        with mock.patch.object(node_classes_state.sampling_times, "take_seconds", side_effect=[2.0, 1.0]):
+        with mock.patch.object(nodes_state.sampling_times, "take_seconds", side_effect=[2.0, 1.0]):
             return quality_report.CompareRenderings().compare(["key"], ["wan"], **inputs)["ui"]
 
     def test_video_sends_its_worst_frames(self):

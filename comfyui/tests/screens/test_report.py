@@ -12,14 +12,14 @@ from unittest import mock
 
 import case
 
-from comfyui import connection
-from comfyui.checking import report, store
-from comfyui.checking.report_redaction import redact
-from comfyui.checking.workflow_results import Result, Row
+from comfyui.checks import report, store
+from comfyui.checks.report_redaction import redact
+from comfyui.checks.workflow_results import Result, Row
+from comfyui.cluster import connection
+from comfyui.comfy_internals.host import user_settings
 from comfyui.errors import Unreachable
-from comfyui.host import user_settings
-from comfyui.lookahead import state as lookahead_state
-from comfyui.lookahead.core.gpus import Identity
+from comfyui.executor import state as executor_state
+from comfyui.scheduler.gpus import Identity
 
 PROMPT = {
     "1": {
@@ -115,13 +115,13 @@ class Report(case.Connected):
         stored = {"distorch.route": "attic/GPU-1234", "distorch.modelRoutes": routes}
         times = [{"label": "On attic", "seconds": 3.5, "is_measured": False}]
         shown = {"route": "here", "reason": "attic has failed: bad zebra", "warning": "", "times": times}
-        status = lookahead_state.installation.describe()
+        status = executor_state.installation.describe()
         status["route"] = {
             "model": "private.safetensors",
             "next": {**shown, "files": [{"name": "private.safetensors"}]},
         }
         self.enterContext(mock.patch.object(user_settings, "read", return_value=stored))
-        self.enterContext(mock.patch.object(lookahead_state.installation, "describe", return_value=status))
+        self.enterContext(mock.patch.object(executor_state.installation, "describe", return_value=status))
         content = self.reporter.describe()
         self.assertEqual(content["settings"], {"route": "another GPU", "modelRoutes": ["another GPU", "here"]})
         self.assertEqual(content["route"], {**shown, "reason": "attic has failed: bad […]"})

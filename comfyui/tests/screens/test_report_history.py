@@ -11,15 +11,15 @@ from unittest import mock
 from prompts import node
 from scripted import SECOND_GPU, Script, node_error
 
-from comfyui.checking import report, report_history
-from comfyui.checking.automatic import Checker
-from comfyui.checking.report_redaction import redact
-from comfyui.lookahead.core import actions, events
-from comfyui.lookahead.core.gpus import Household
-from comfyui.lookahead.core.retries import failures
-from comfyui.lookahead.driver.effects import Effects
-from comfyui.lookahead.driver.hardware.memory import Budget
-from comfyui.lookahead.driver.processes.children import Children
+from comfyui.checks import report, report_history
+from comfyui.checks.automatic import Checker
+from comfyui.checks.report_redaction import redact
+from comfyui.executor.driver.effects import Effects
+from comfyui.scheduler import actions, events
+from comfyui.scheduler.gpus import Household
+from comfyui.scheduler.retries import failures
+from comfyui.workers.hardware.memory import Budget
+from comfyui.workers.processes.children import Children
 
 TRACEBACK = """
   File "/home/ann/ComfyUI/main.py", line 5, in start_comfyui

@@ -10,12 +10,12 @@ from unittest import mock
 import case
 import server
 
-from comfyui import connection, page
-from comfyui.client import Client
-from comfyui.endpoint import state as endpoint_state
+from comfyui.cluster import connection
+from comfyui.cluster.client import Client
+from comfyui.cluster.endpoint import state as endpoint_state
+from comfyui.executor import state as executor_state
 from comfyui.gain import queues
-from comfyui.lookahead import state as lookahead_state
-from comfyui.ui import comparison, gpu_rows, sidebar
+from comfyui.sidebar import comparison, gpu_rows, page, sidebar
 
 MACHINES = [{"name": name, "state": "ready", "address": "127.0.0.1:1", "memories": [{}]} for name in ("a", "b")]
 
@@ -104,7 +104,7 @@ class Sidebar(case.Connected):
         ):
             summary = queues.Summary(8, 20.0, {queues.COMFYUI: 5.0, "a": 1.0, "b": 2.0}, alone, obstacle)
             with mock.patch.object(
-                lookahead_state.installation, "describe", return_value={"last_queue": dataclasses.asdict(summary)}
+                executor_state.installation, "describe", return_value={"last_queue": dataclasses.asdict(summary)}
             ):
                 found = self.describe()["last_queue"]
             self.assertEqual(

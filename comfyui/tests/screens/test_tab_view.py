@@ -12,11 +12,11 @@ from unittest import mock
 
 import tab_scenes
 
-from comfyui.checking import workflow_verdict
-from comfyui.checking.workflow_measures import Times
-from comfyui.checking.workflow_results import Row
-from comfyui.lookahead.driver.planning import catalog, list_file
-from comfyui.ui import view
+from comfyui.checks import workflow_verdict
+from comfyui.checks.workflow_measures import Times
+from comfyui.checks.workflow_results import Row
+from comfyui.sidebar import view
+from comfyui.workers.planning import catalog, list_file
 
 FIX = "Try again, How to fix it"
 # Each state has the code of every row, followed by the row's unfolded buttons. ComfyUI's own GPU is the first.

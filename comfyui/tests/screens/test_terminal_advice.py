@@ -10,9 +10,9 @@ import tempfile
 import unittest
 from unittest import mock
 
-from comfyui import client, connection
-from comfyui.host import bundle, conversion, installed, terminal_advice
-from comfyui.ui import sidebar
+from comfyui.cluster import client, connection
+from comfyui.comfy_internals.host import bundle, conversion, installed, terminal_advice
+from comfyui.sidebar import sidebar
 
 COPY_ERROR = "attic could not copy it: the disk is full; that is tried again by `distorch models fetch attic`"
 

@@ -17,13 +17,13 @@ from unittest import mock
 import torch
 from prompts import CATALOG, CLASSES, make_node_classes, node, prompt, sampler, unchanged
 
-from comfyui.checking import workflow_measures as measures
-from comfyui.checking import workflow_rendering
-from comfyui.checking.workflow_measures import Times
-from comfyui.checking.workflow_plan import choose_repetition
+from comfyui.checks import workflow_measures as measures
+from comfyui.checks import workflow_rendering
+from comfyui.checks.workflow_measures import Times
+from comfyui.checks.workflow_plan import choose_repetition
 from comfyui.errors import ClusterError
-from comfyui.forwards import outcome
 from comfyui.prompts.plan import NodeClass
+from comfyui.split_model.forwards import outcome
 
 USUAL = {"model", "vae", "sampler", "decode"}
 

@@ -5,10 +5,10 @@
 
 import math
 
-from comfyui.lookahead.core import actions, events
-from comfyui.lookahead.core.retries import failures
-from comfyui.lookahead.core.retries.failures import Failure
-from comfyui.lookahead.core.workers.job import Purpose
+from comfyui.scheduler import actions, events
+from comfyui.scheduler.retries import failures
+from comfyui.scheduler.retries.failures import Failure
+from comfyui.scheduler.workers.job import Purpose
 
 from .workflows import SAMPLER, find_prompt
 

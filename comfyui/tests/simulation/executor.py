@@ -1,20 +1,20 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Plays ComfyUI's execution thread. It sends the events in the order of lookahead/executor."""
+"""Plays ComfyUI's execution thread. It sends the events in the order of executor."""
 
 import contextlib
 import dataclasses
 
-from comfyui.lookahead.core import actions, events
-from comfyui.lookahead.core.actions import Choice
-from comfyui.lookahead.core.placement.routes import Engine
-from comfyui.lookahead.core.queued import Held
-from comfyui.lookahead.core.workers.job import Reference
-from comfyui.lookahead.core.timing.estimates import TOGETHER
-from comfyui.lookahead.core.timing.forecast import HERE, forecast_shared_speedup
-from comfyui.lookahead.view import route_view
 from comfyui.prompts.plan import Mode
+from comfyui.scheduler import actions, events
+from comfyui.scheduler.actions import Choice
+from comfyui.scheduler.placement.routes import Engine
+from comfyui.scheduler.queued import Held
+from comfyui.scheduler.timing.estimates import TOGETHER
+from comfyui.scheduler.timing.forecast import HERE, forecast_shared_speedup
+from comfyui.scheduler.view import route_view
+from comfyui.scheduler.workers.job import Reference
 
 from .children import AGENT, MESSAGE_SECONDS
 from .workflows import SAMPLER, find_prompt

@@ -8,7 +8,7 @@ import math
 import random
 from typing import NamedTuple
 
-from comfyui.lookahead.core.options import AUTOMATIC, Settings
+from comfyui.scheduler.options import AUTOMATIC, Settings
 
 OWN_GPU = "ComfyUI"
 PAUSE_SECONDS = 120.0  # Between two queues.

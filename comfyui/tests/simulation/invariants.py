@@ -6,11 +6,11 @@
 import json
 import math
 
-from comfyui.lookahead.core import actions, events, options
-from comfyui.lookahead.core.gpus import Household
-from comfyui.lookahead.core.placement.routes import Cause, Engine
-from comfyui.lookahead.core.timing.estimates import TOGETHER
-from comfyui.lookahead.core.timing.forecast import HERE
+from comfyui.scheduler import actions, events, options
+from comfyui.scheduler.gpus import Household
+from comfyui.scheduler.placement.routes import Cause, Engine
+from comfyui.scheduler.timing.estimates import TOGETHER
+from comfyui.scheduler.timing.forecast import HERE
 
 from .workflows import SAMPLER
 

@@ -11,7 +11,7 @@ import math
 import random
 from typing import NamedTuple
 
-from comfyui.lookahead.core import events
+from comfyui.scheduler import events
 
 from . import baselines
 from .household import BREAK_SECONDS, GPU, OWN_GPU, VARIANTS, Household, Model, Prompt

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Replays a segment of a report's event log in a fresh core. checking/report_events.py describes its form.
+"""Replays a segment of a report's event log in a fresh core. checks/report_events.py describes its form.
 
 A report comes from a stranger, so it can only create objects of the core's own classes, and calls none of their code
 while it is read, except for hashing.
@@ -15,11 +15,11 @@ import itertools
 import json
 from typing import NamedTuple
 
-from comfyui.lookahead.core.scheduler import Scheduler
-from comfyui.lookahead.core.workers.job import Job
-from comfyui.lookahead.driver import snapshots
-from comfyui.lookahead.reasons import Clause, Reason
+from comfyui.executor.driver import snapshots
 from comfyui.lru import LRU
+from comfyui.scheduler.reasons import Clause, Reason
+from comfyui.scheduler.scheduler import Scheduler
+from comfyui.scheduler.workers.job import Job
 
 COLLECTIONS = {cls.__name__: cls for cls in (list, tuple, set, frozenset)}
 

@@ -8,7 +8,7 @@ import itertools
 import math
 from typing import NamedTuple
 
-from comfyui.lookahead.core import actions
+from comfyui.scheduler import actions
 
 from . import baselines, user
 from .household import BREAK_SECONDS, GPU, OWN_GPU, VARIANTS, Household, Model, Prompt, make_queue

@@ -5,7 +5,7 @@
 
 import dataclasses
 
-from comfyui.lookahead.core import events, options
+from comfyui.scheduler import events, options
 
 from .children import AGENT
 

@@ -8,9 +8,9 @@ import types
 
 import prompts
 
-from comfyui.lookahead.core.queued import RUN_ON_KEY, Queued
 from comfyui.prompts import planner
 from comfyui.prompts.plan import Mode
+from comfyui.scheduler.queued import RUN_ON_KEY, Queued
 
 from .household import Model
 
@@ -52,7 +52,7 @@ def make_nodes(prompt):
 
 
 class Plans:
-    """Stands for driver/planning/plans.py, which imports ComfyUI."""
+    """Stands for workers/planning/plans.py, which imports ComfyUI."""
 
     def __init__(self):
         self._items = {}  # By prompt: the version of the rules, and the item.

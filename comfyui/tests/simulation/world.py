@@ -13,14 +13,14 @@ import itertools
 import math
 import random
 
-from comfyui.lookahead.core import actions, events, gpus
-from comfyui.lookahead.core.placement.origins import StoredOrigins
-from comfyui.lookahead.core.scheduler import Scheduler
-from comfyui.lookahead.core.state import WINDOW
-from comfyui.lookahead.core.timing.estimates import TOGETHER, Estimate, Estimates
-from comfyui.lookahead.core.timing.forecast import HERE, forecast_shared_speedup
-from comfyui.lookahead.core.timing.times import StoredTimes
-from comfyui.lookahead.view import overview
+from comfyui.scheduler import actions, events, gpus
+from comfyui.scheduler.placement.origins import StoredOrigins
+from comfyui.scheduler.scheduler import Scheduler
+from comfyui.scheduler.state import WINDOW
+from comfyui.scheduler.timing.estimates import TOGETHER, Estimate, Estimates
+from comfyui.scheduler.timing.forecast import HERE, forecast_shared_speedup
+from comfyui.scheduler.timing.times import StoredTimes
+from comfyui.scheduler.view import overview
 
 from . import user
 from .children import AGENT, MESSAGE_SECONDS, Children

@@ -15,10 +15,10 @@ from typing import Any
 import comfy.sd
 import torch
 
-from ...host import speed
-from ..calls import model_state
-from ..calls.description import COMPILE_WRAPPER
-from ..outputs import description
+from ...comfy_internals.host import speed
+from ...node_outputs.calls import model_state
+from ...node_outputs.calls.description import COMPILE_WRAPPER
+from ...node_outputs.outputs import description
 from .noise import NoiseSupply
 
 UNTILED_METHODS = ("VAE.decode", "VAE.encode")

@@ -13,11 +13,11 @@ import os
 import types
 from collections.abc import Iterator, Mapping
 
-from ..driver.planning import functions, sources
-from ..driver.planning.functions import Executed
-from ..variables import tracing
-from ..variables.accesses import COMPILED_MARK
-from .must_stay import MustStay
+from ...node_outputs.must_stay import MustStay
+from ...node_outputs.variables import tracing
+from ...node_outputs.variables.accesses import COMPILED_MARK
+from ..planning import functions, sources
+from ..planning.functions import Executed
 
 # These schedule nodes and move weights. Their lines depend on what is loaded already, and not on the prompt.
 IGNORED_FILES = (

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from ..outputs import replaced_code
+from ...node_outputs.outputs import replaced_code
 from ..protocol import messages
 
 

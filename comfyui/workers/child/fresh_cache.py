@@ -11,12 +11,12 @@ from typing import Any
 
 import torch
 
-from ...host import file_stamps, values
+from ...comfy_internals.host import file_stamps, values
+from ...node_outputs.calls.digests import digest_tensor
+from ...node_outputs.outputs import description, model_changes, results, tracer
+from ...node_outputs.outputs.lineage import Digest, Traced
 from ...prompts import graph
-from ..calls.digests import digest_tensor
-from ..core.queued import Outputs
-from ..outputs import description, model_changes, results, tracer
-from ..outputs.lineage import Digest, Traced
+from ...scheduler.queued import Outputs
 from .fresh_models import LoadedPatcher
 
 

@@ -13,11 +13,11 @@ from typing import Any, NamedTuple
 import nodes
 import torch
 
+from ...node_outputs.calls import model_state
+from ...node_outputs.outputs import description, model_changes
 from ...prompts import graph
 from ...prompts.graph import Prompt
 from ...prompts.sockets import COUNTERS, TENSOR_TYPES, WEIGHT_TYPES
-from ..calls import model_state
-from ..outputs import description, model_changes
 
 PATCH_ATTRIBUTES = {"patches", "patches_uuid"}
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import execution
 
-from ..driver.planning import version_keys
+from ..planning import version_keys
 
 
 def install(read_defaults: Callable[[str], Mapping[str, Any]]) -> None:

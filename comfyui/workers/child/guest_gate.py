@@ -18,18 +18,18 @@ import folder_paths
 import nodes
 import torch
 
+from ...node_outputs.calls import pack_code
 from ...prompts import graph, moves
-from ..calls import pack_code
-from ..core.options import Imports, Permissions
-from ..driver.hardware import memory
-from ..driver.planning import catalog, files
+from ...scheduler.options import Imports, Permissions
+from ..hardware import memory
+from ..planning import catalog, files
 from ..protocol import guest, messages
 from ..protocol.guest import Refused
 from .guest_paths import Paths
 from .guest_pickles import Pickles
 
 if TYPE_CHECKING:
-    from ...confinement import JobThread
+    from ..confinement import JobThread
 
 ANSWER_SECONDS = 600.0  # The agent has this long to verify files.
 LEGACY_FOLDERS = {"unet": "diffusion_models", "clip": "text_encoders"}  # ComfyUI still accepts these names.

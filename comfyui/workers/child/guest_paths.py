@@ -12,7 +12,7 @@ import os
 import re
 import tempfile
 
-from ...endpoint.remote_files import is_safe_name
+from ...cluster.endpoint.remote_files import is_safe_name
 from ...prompts import graph
 from ..protocol import guest
 from ..protocol.guest import Refused

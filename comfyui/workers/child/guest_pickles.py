@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from ...host import values
+from ...comfy_internals.host import values
 from ..protocol import guest
 from ..protocol.guest import Refused
 

@@ -22,9 +22,9 @@ import comfy.model_management
 import numpy
 import torch
 
-from ...host import provenance
+from ...comfy_internals.host import provenance
+from ...node_outputs.outputs import replaced_code
 from ...prompts import graph
-from ..outputs import replaced_code
 from ..protocol import messages
 
 IDLE_SECONDS = 1.0  # Without a job for so long, the queue has ended.

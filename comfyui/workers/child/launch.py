@@ -105,7 +105,7 @@ def verify_gpu(setup: dict[str, Any]) -> None:
     """Raises GPUError unless ComfyUI has the setup's GPU. Call it after the packs' imports, which may change that."""
     import comfy.model_management
 
-    gpu_choice = importlib.import_module(setup["package"] + ".protocol.gpu_choice")
+    gpu_choice = importlib.import_module("..workers.protocol.gpu_choice", setup["package"])
     device = comfy.model_management.get_torch_device()
     if mismatch := gpu_choice.find_mismatch(setup["gpu"], device, setup["comfyuis_gpu"]):
         raise GPUError from LookupError(mismatch)

@@ -25,7 +25,7 @@ import types
 from collections.abc import Callable, Collection, Iterator
 from typing import Any, Protocol, cast
 
-from ...host import provenance
+from ...comfy_internals.host import provenance
 
 # Functions of the modules posix and nt, and of DirEntry. On Windows, os.path uses the last ones instead of stat.
 STATUS_FUNCTION = re.compile(r"l?stat|access|readlink|_path_(is(dir|file|link|junction)|l?exists)")

@@ -24,9 +24,9 @@ import folder_paths
 import numpy as np
 import torch
 
-from ...confinement import audit
-from ...host import file_stamps, provenance
-from ..outputs import pack_files
+from ...comfy_internals.host import file_stamps, provenance
+from ...node_outputs.outputs import pack_files
+from ..confinement import audit
 from .native_calls import NativeCalls
 
 WRITING_FLAGS = os.O_WRONLY | os.O_RDWR

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import comfy.model_management
 import torch
 
-from ...host import provenance
+from ...comfy_internals.host import provenance
 from ..protocol import gpu_choice
 from ..protocol.messages import RANDOM_FUNCTIONS
 

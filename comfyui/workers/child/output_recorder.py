@@ -16,30 +16,30 @@ from typing import Any
 import nodes
 import torch
 
-from ...cluster import memory_size
-from ...forwards import call_cache
-from ...forwards.call_cache import Call
-from ...host import file_stamps, values
+from ...cluster.cluster import memory_size
+from ...comfy_internals.host import call_cache, file_stamps, values
+from ...comfy_internals.host.call_cache import Call
+from ...node_outputs.calls import first_steps, keys, pack_code, tracking
+from ...node_outputs.calls import results as call_results
+from ...node_outputs.calls.description import NoKey
+from ...node_outputs.calls.results import check_finite
+from ...node_outputs.must_stay import MustStay
+from ...node_outputs.outputs import description, lineage, results, shown, tracer
+from ...node_outputs.outputs.lineage import Traced
+from ...node_outputs.variables.watch import Observation, VariableWatch
 from ...prompts import graph
 from ...prompts.sockets import WEIGHT_TYPES
-from ..calls import first_steps, keys, pack_code, tracking
-from ..calls import results as call_results
-from ..calls.description import NoKey
-from ..calls.results import check_finite
-from ..core.queued import Inputs, Outputs
-from ..driver.hardware import memory
-from ..driver.job_data import answers
-from ..driver.job_data.readiness_job import TestKernels
-from ..outputs import description, lineage, results, shown, tracer
-from ..outputs.lineage import Traced
+from ...scheduler.queued import Inputs, Outputs
+from ...shared_forward import row_server
+from ..hardware import memory
+from ..job_data import answers
+from ..job_data.readiness_job import TestKernels
 from ..protocol import guest, messages
-from ..variables.watch import Observation, VariableWatch
-from . import result_parts, row_server
+from . import result_parts
 from .direct_calls import DirectCalls, TiledFallback, describe_traced_options
 from .executed_lines import ExecutedLines
 from .fresh_cache import Entry, FreshCache, describe_objects, describe_outputs
 from .fresh_models import FreshModels, WeightSamples
-from .must_stay import MustStay
 from .node_watch import Activity, NodeWatch
 from .result_parts import Report, send_in_parts
 from .step_sender import StepSender

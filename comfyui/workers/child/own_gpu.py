@@ -10,7 +10,7 @@ from typing import Any
 
 import execution
 
-from ..driver.hardware import workflow_devices
+from ..hardware import workflow_devices
 
 
 def install() -> None:

@@ -12,7 +12,7 @@ from collections.abc import Callable
 import comfy.model_management
 import torch
 
-from ...host import interrupt
+from ...comfy_internals.host import interrupt
 from ..protocol import messages, payload
 from .noise import Drawn
 

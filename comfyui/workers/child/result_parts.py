@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from ...host import values
+from ...comfy_internals.host import values
 from ..protocol import messages
 
 MAX_WHOLE_BYTES = 32 << 20  # A result of this size has one part. Only such a result is kept for later jobs.

@@ -12,7 +12,7 @@ from typing import Any
 import comfy.model_management
 import folder_paths
 
-from ..driver.hardware import memory
+from ..hardware import memory
 
 MAX_OUTPUTS = 64  # of a node
 MODEL_FOLDERS = ("checkpoints", "diffusion_models")

@@ -24,8 +24,8 @@ from typing import Any
 import folder_paths
 import nodes
 
-from ...host import provenance
-from ..driver.planning import catalog, files
+from ...comfy_internals.host import provenance
+from ..planning import catalog, files
 from .launch import discarding_writes
 
 log = logging.getLogger("distorch")

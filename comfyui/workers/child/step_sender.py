@@ -10,8 +10,8 @@ import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from ..calls import previews, results
-from ..protocol import messages
+from ...node_outputs.calls import results
+from ..protocol import messages, previews
 
 
 class StepSender:

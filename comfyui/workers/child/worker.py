@@ -22,25 +22,27 @@ import execution
 import folder_paths
 import nodes
 
-from ... import boundary, sharing
-from ...host import file_stamps, running_prompt, values
+from ...cluster import sharing
+from ...comfy_internals import boundary
+from ...comfy_internals.host import file_stamps, running_prompt, values
+from ...node_outputs import user_prompt
+from ...node_outputs.calls import interception
+from ...node_outputs.must_stay import MustStay
+from ...node_outputs.outputs.tracer import Tracer
+from ...node_outputs.variables.watch import VariableWatch
 from ...prompts import graph, plan
-from ..calls import interception
-from ..core.retries import failures
-from ..driver.hardware import memory
-from ..driver.job_data import readiness_job, weight_copies
-from ..driver.planning import files, sources
-from ..driver.processes import job_errors
-from ..executor import adapter, user_prompt
-from ..outputs.tracer import Tracer
+from ...scheduler.retries import failures
+from ..hardware import memory
+from ..job_data import readiness_job, weight_copies
+from ..planning import files, sources
+from ..processes import job_errors
 from ..protocol import messages, payload
-from ..variables.watch import VariableWatch
+from ..running import adapter
 from . import guest_defaults, own_gpu, stand_ins
 from .direct_calls import DirectCalls
 from .fp16_accumulation import Fp16Accumulation
 from .guest_gate import Gate
 from .kernel_check import KernelCheck
-from .must_stay import MustStay
 from .node_watch import NodeWatch
 from .noise import NoiseSupply
 from .output_recorder import OutputRecorder, Withheld
@@ -49,7 +51,7 @@ from .result_parts import send_in_parts
 from .start_ups import StartUps
 
 if TYPE_CHECKING:
-    from ...confinement import JobThread, Tuning
+    from ..confinement import JobThread, Tuning
     from .sender import Sender
 
 OUTPUT_FOLDER = "output"  # in the scratch folder

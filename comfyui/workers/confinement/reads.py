@@ -44,7 +44,7 @@ CODE_FILE = re.compile(r".*\.(py|so(\.\d+)*)")
 SKIPPED_FOLDER = re.compile(r"\..*|__pycache__|node_modules")
 COMFYUI_PACKAGE = re.compile(r"comfy(_\w+)?")  # These also hold tokenisers and the configurations of models.
 LIBRARY_FOLDERS = ("site-packages", "dist-packages")
-OWN_PACKAGE = os.path.dirname(os.path.dirname(os.path.realpath(__file__)))
+OWN_PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(os.path.realpath(__file__))))
 READ = linux.READ_FILE | linux.READ_FOLDER
 
 

@@ -16,12 +16,12 @@ import threading
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any
 
-from .... import connection, sharing
-from ....endpoint import state as endpoint_state
-from ....errors import ClusterError
-from ....prompts import graph
-from ...core.gpus import GPU
-from ...core.state import WINDOW
+from ...cluster import connection, sharing
+from ...cluster.endpoint import state as endpoint_state
+from ...errors import ClusterError
+from ...prompts import graph
+from ...scheduler.gpus import GPU
+from ...scheduler.state import WINDOW
 from ..planning import files
 from . import gpus, workflow_devices
 from .comfyui_gpus import ComfyUIGPUs

@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 import comfy.model_management
 import torch
 
-from ...protocol import gpu_choice
-from ...protocol.gpu_choice import GPU_KINDS, normalise_uuid
+from ..protocol import gpu_choice
+from ..protocol.gpu_choice import GPU_KINDS, normalise_uuid
 
 MIN_HELD_BYTES = 256 << 20  # The workspaces of libraries are smaller, and stay after all models are unloaded.
 

@@ -10,15 +10,15 @@ from typing import Any
 
 import comfy.model_management
 
-from ....cluster import FILE_EXTENSIONS
-from ....endpoint import state as endpoint_state
-from ....prompts import moves, sizes
-from ....prompts.graph import Node
-from ....prompts.plan import Plan
-from ...core import actions
-from ...core.gpus import GPU, Household
-from ...core.timing.estimates import TOGETHER, Estimate, Estimates
-from ...core.timing.forecast import HERE
+from ...cluster.cluster import FILE_EXTENSIONS
+from ...cluster.endpoint import state as endpoint_state
+from ...prompts import moves, sizes
+from ...prompts.graph import Node
+from ...prompts.plan import Plan
+from ...scheduler import actions
+from ...scheduler.gpus import GPU, Household
+from ...scheduler.timing.estimates import TOGETHER, Estimate, Estimates
+from ...scheduler.timing.forecast import HERE
 from . import gpus, memory
 from .comfyui_gpus import Traits
 

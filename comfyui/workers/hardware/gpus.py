@@ -9,11 +9,11 @@ import dataclasses
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from .... import boundary
-from ....cluster import list_named
-from ....endpoint import state as endpoint_state
-from ...core.gpus import GPU, NO_COMFYUI, SWITCHED_OFF, Identity
-from ...protocol.gpu_choice import normalise_uuid
+from ...cluster.cluster import list_named
+from ...cluster.endpoint import state as endpoint_state
+from ...comfy_internals import boundary
+from ...scheduler.gpus import GPU, NO_COMFYUI, SWITCHED_OFF, Identity
+from ..protocol.gpu_choice import normalise_uuid
 from .comfyui_gpus import Traits, can_open, list_matches
 
 TIMEOUT_SECONDS = 3.0

@@ -13,9 +13,9 @@ import comfy.system_memory
 import psutil
 import torch
 
-from ....cluster import memory_size
-from ....endpoint import state as endpoint_state
-from ..execution_thread import ExecutionThread
+from ...cluster.cluster import memory_size
+from ...cluster.endpoint import state as endpoint_state
+from ..running.execution_thread import ExecutionThread
 
 CONTEXT_BYTES = 512 << 20  # an estimate of a GPU context with its kernels
 USUAL_RAM_BYTES = 1 << 30  # of a child, until one has reported its own

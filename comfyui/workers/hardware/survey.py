@@ -8,9 +8,9 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 
-from ....endpoint import state as endpoint_state
-from ....errors import ClusterError
-from ...core.gpus import GPU
+from ...cluster.endpoint import state as endpoint_state
+from ...errors import ClusterError
+from ...scheduler.gpus import GPU
 from . import gpus
 
 NODES_SECONDS = 5.0  # between two readings of the cluster's nodes

@@ -9,7 +9,7 @@ import re
 from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
 
-from ....prompts import graph
+from ...prompts import graph
 
 DEVICE_INPUT = re.compile("device|allocation|gpu", re.IGNORECASE)
 DEVICE_NAME = re.compile(r"\b(?:cuda|gpu|xpu|npu|mlu):(\d{1,3})\b")  # An allocation string has several.

@@ -14,7 +14,7 @@ import zlib
 from collections.abc import Callable
 from typing import IO, TypeVar
 
-from ....lru import LRU
+from ...lru import LRU
 
 MAX_RAM_BYTES = 16 << 20  # A job keeps this much in RAM even if none is spare.
 MAX_BYTES = 4 << 30  # of one job; no job starts while all jobs together have as much

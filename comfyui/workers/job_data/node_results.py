@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 
 import comfy.model_management
 
-from ....host import values
-from ...protocol import messages
+from ...comfy_internals.host import values
+from ..protocol import messages
 from .answers import Answers
 
 

@@ -12,19 +12,19 @@ from collections.abc import Callable, Sequence
 
 import folder_paths
 
-from ....prompts import graph
-from ....prompts.sockets import WEIGHT_TYPES
-from ...core import events
-from ...core.actions import PrepareJob
-from ...core.gpus import GPU
-from ...core.timing.pace import Change
-from ...core.workers.job import Job, Purpose
-from ...protocol import payload
-from ...protocol.messages import JobRequest
+from ...prompts import graph
+from ...prompts.sockets import WEIGHT_TYPES
+from ...scheduler import events
+from ...scheduler.actions import PrepareJob
+from ...scheduler.gpus import GPU
+from ...scheduler.timing.pace import Change
+from ...scheduler.workers.job import Job, Purpose
 from ..checks import Checks
 from ..hardware import claims, memory
 from ..planning import files
 from ..processes import job_errors, repeats
+from ..protocol import payload
+from ..protocol.messages import JobRequest
 from . import readiness_job, requests
 from .answers import Answers, RecentParts
 from .node_results import NodeResults

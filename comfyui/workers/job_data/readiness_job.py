@@ -11,7 +11,7 @@ import comfy.ldm.modules.attention
 import comfy.model_management
 import torch
 
-from ....prompts.graph import Prompt
+from ...prompts.graph import Prompt
 
 CHECK_NODE = "DistorchCheckFinite"
 MODEL_TYPE = "DISTORCH_TEST_MODEL"

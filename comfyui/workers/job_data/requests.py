@@ -7,15 +7,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ....prompts import graph, plan
-from ....prompts.graph import Prompt
-from ...core.queued import Outputs
-from ...core.timing.pace import Change
-from ...core.workers.job import Job, Purpose
-from ...outputs import replaced_code
-from ...protocol import payload
-from ...protocol.messages import JobRequest
+from ...node_outputs.outputs import replaced_code
+from ...prompts import graph, plan
+from ...prompts.graph import Prompt
+from ...scheduler.queued import Outputs
+from ...scheduler.timing.pace import Change
+from ...scheduler.workers.job import Job, Purpose
 from ..hardware import memory
+from ..protocol import payload
+from ..protocol.messages import JobRequest
 
 SHARED_KEYS = ("extra_pnginfo",)  # Nodes read these keys of extra_data. The others may hold a user's credentials.
 

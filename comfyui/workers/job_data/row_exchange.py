@@ -8,7 +8,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
-from ...protocol import messages
+from ..protocol import messages
 
 Send = Callable[[messages.Reply, bytes], None]
 

@@ -14,11 +14,11 @@ from typing import Any
 
 import nodes
 
-from ....prompts import graph
-from ...core.queued import Inputs
-from ...core.timing.pace import Change
-from ...core.workers.job import Job
-from ...outputs import tracer
+from ...node_outputs.outputs import tracer
+from ...prompts import graph
+from ...scheduler.queued import Inputs
+from ...scheduler.timing.pace import Change
+from ...scheduler.workers.job import Job
 from ..hardware import memory
 from ..planning import files
 

@@ -17,7 +17,7 @@ from typing import Any
 import comfy.model_management
 import comfy.system_memory
 
-from ....endpoint import state as endpoint_state
+from ...cluster.endpoint import state as endpoint_state
 
 # ComfyUI evicts its copies and cached outputs to keep this share of the RAM free, within these bounds.
 HEADROOM_SHARE = 0.1

@@ -15,15 +15,15 @@ from typing import Any
 import folder_paths
 import nodes
 
-from .... import boundary
-from ....endpoint import state as endpoint_state
-from ....host import provenance
-from ....prompts.moves import Host
-from ....prompts.plan import NodeClass
-from ....prompts.sockets import DATA_TYPES, LIGHT_TYPES
-from ...calls import pack_code
-from ...core.options import LIST_FILE, Imports, Permissions
-from ...protocol import guest, messages
+from ...cluster.endpoint import state as endpoint_state
+from ...comfy_internals import boundary
+from ...comfy_internals.host import provenance
+from ...node_outputs.calls import pack_code
+from ...prompts.moves import Host
+from ...prompts.plan import NodeClass
+from ...prompts.sockets import DATA_TYPES, LIGHT_TYPES
+from ...scheduler.options import LIST_FILE, Imports, Permissions
+from ..protocol import guest, messages
 from . import data_nodes, files, guest_schemas, loader_host, offers
 
 ATTRIBUTE = "DISTORCH_LOOKAHEAD"  # a node class sets it to True or False to decide for itself

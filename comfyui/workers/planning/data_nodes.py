@@ -8,7 +8,7 @@ A language model has read their source: comfyui-tooling-nodes at 5d3194f, and Vi
 
 from __future__ import annotations
 
-from ....prompts import graph
+from ...prompts import graph
 
 STARTS_FFMPEG = "starts FFmpeg, which only ComfyUI may do"
 # These nodes cannot run in a child. Each text completes a sentence that begins with the node.

@@ -14,11 +14,11 @@ from typing import Any, NamedTuple
 
 import folder_paths
 
-from ....endpoint import state as endpoint_state
-from ....errors import ClusterError
-from ....host.file_stamps import MODEL_FILE
-from ....prompts import graph, plan
-from ....prompts.moves import LORA_FOLDER
+from ...cluster.endpoint import state as endpoint_state
+from ...comfy_internals.host.file_stamps import MODEL_FILE
+from ...errors import ClusterError
+from ...prompts import graph, plan
+from ...prompts.moves import LORA_FOLDER
 
 EMBEDDING = re.compile(r"embedding:(\s*)((?:\\[()]|[^\s,:()<\[])+)")
 ESCAPED_PARENTHESIS = re.compile(r"\\([()])")  # ComfyUI removes the backslash before it looks for an embedding.

@@ -13,7 +13,7 @@ import stat
 
 import folder_paths
 
-from ....prompts import graph
+from ...prompts import graph
 
 MAX_HASHED_BYTES = 16 << 20  # A longer file is known by its beginning and its size.
 MAX_NAME_CHARACTERS = 1000

@@ -12,8 +12,8 @@ from typing import Any
 
 import nodes
 
-from ....host import provenance
-from ....prompts import settings
+from ...comfy_internals.host import provenance
+from ...prompts import settings
 
 ATTRIBUTE = "DISTORCH_KEEPS_RESULT"  # a wrapper sets it to True on itself if it leaves the loaded model as it is
 UNNAMED_PACK = "another node pack"

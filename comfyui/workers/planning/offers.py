@@ -13,14 +13,14 @@ from typing import NamedTuple
 import comfy.model_management
 import folder_paths
 
-from ....endpoint import offered_files
-from ....endpoint import state as endpoint_state
-from ....endpoint.remote_files import Key
-from ....errors import ClusterError
-from ....prompts import graph
-from ....prompts.moves import LORA_FOLDER
-from ....prompts.plan import MissingFile, Plan
-from ...protocol import guest
+from ...cluster.endpoint import offered_files
+from ...cluster.endpoint import state as endpoint_state
+from ...cluster.endpoint.remote_files import Key
+from ...errors import ClusterError
+from ...prompts import graph
+from ...prompts.moves import LORA_FOLDER
+from ...prompts.plan import MissingFile, Plan
+from ..protocol import guest
 from . import files
 from .files import EMBEDDING_FOLDER, Reference
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import nodes
 
-from ....host import versions
+from ...comfy_internals.host import versions
 from . import catalog, sources
 
 # These keep the report below the coordinator's limit.

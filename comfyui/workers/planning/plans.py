@@ -10,15 +10,15 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-from ....lru import LRU
-from ....prompts import graph, planner
-from ....prompts.graph import Node, Prompt
-from ....prompts.plan import Mode, Plan, WorkerKind, refuse_jobs
-from ....prompts.refusals import Obstacle, Refusal
-from ...core import queued
-from ...core.options import Imports, Permissions, PlanRules
-from ...core.queued import Queued
-from ...core.state import WINDOW
+from ...lru import LRU
+from ...prompts import graph, planner
+from ...prompts.graph import Node, Prompt
+from ...prompts.plan import Mode, Plan, WorkerKind, refuse_jobs
+from ...prompts.refusals import Obstacle, Refusal
+from ...scheduler import queued
+from ...scheduler.options import Imports, Permissions, PlanRules
+from ...scheduler.queued import Queued
+from ...scheduler.state import WINDOW
 from . import version_keys
 from .catalog import Catalog
 

@@ -16,8 +16,8 @@ from typing import NamedTuple
 import folder_paths
 import nodes
 
-from ....prompts.refusals import Obstacle, Refusal
-from ...protocol import guest, messages
+from ...prompts.refusals import Obstacle, Refusal
+from ..protocol import guest, messages
 from . import catalog
 
 # These hold all code that a job's nodes run. The JSON files configure text encoders and tokenisers.

@@ -12,11 +12,11 @@ from typing import Any
 
 import nodes
 
-from ....prompts import graph
-from ....prompts.graph import Prompt
-from ....prompts.missing_files import NAME_TYPES
-from ....prompts.plan import JobPlan
-from ....prompts.sockets import TENSOR_TYPES
+from ...prompts import graph
+from ...prompts.graph import Prompt
+from ...prompts.missing_files import NAME_TYPES
+from ...prompts.plan import JobPlan
+from ...prompts.sockets import TENSOR_TYPES
 from . import catalog, files
 
 FREE_TYPES = ("INT", "FLOAT", "STRING")  # The first part of a key omits the values of such an input.

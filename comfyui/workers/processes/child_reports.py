@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 
-from ....endpoint import state as endpoint_state
+from ...cluster.endpoint import state as endpoint_state
 
 log = logging.getLogger("distorch")
 

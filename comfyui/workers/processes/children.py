@@ -16,20 +16,20 @@ from collections.abc import Callable, Mapping
 import comfy.model_management
 import folder_paths
 
-from ....cluster import memory_size
-from ...core import events
-from ...core.actions import StartChild, StopChild
-from ...core.gpus import GPU
-from ...core.retries import failures
-from ...core.workers import pool
-from ...core.workers.job import Purpose
-from ...protocol import gpu_choice, messages
+from ...cluster.cluster import memory_size
+from ...scheduler import events
+from ...scheduler.actions import StartChild, StopChild
+from ...scheduler.gpus import GPU
+from ...scheduler.retries import failures
+from ...scheduler.workers import pool
+from ...scheduler.workers.job import Purpose
 from .. import settings
 from ..checks import Checks
 from ..hardware.memory import Budget
 from ..job_data import row_exchange
 from ..job_data.preparation import JobData
 from ..planning import catalog
+from ..protocol import gpu_choice, messages
 from . import repeats
 from .child_reports import ChildReports
 from .noise import Noise

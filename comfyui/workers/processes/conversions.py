@@ -13,9 +13,9 @@ from typing import NamedTuple
 
 import torch
 
-from ....host import file_stamps
-from ....prompts.guests import MAX_CONVERTED_BYTES
-from ...protocol import guest, payload
+from ...comfy_internals.host import file_stamps
+from ...prompts.guests import MAX_CONVERTED_BYTES
+from ..protocol import guest, payload
 
 ADVICE = "Convert it to safetensors"
 

@@ -17,11 +17,11 @@ from typing import Any
 
 import comfy.model_management
 
-from ....endpoint.guest import Stream
-from ...core.retries import failures
-from ...protocol import channel, gpu_choice, guest, messages
-from ...reasons import Reason
+from ...cluster.endpoint.guest import Stream
+from ...scheduler.reasons import Reason
+from ...scheduler.retries import failures
 from ..planning import loader_host
+from ..protocol import channel, gpu_choice, guest, messages
 
 log = logging.getLogger("distorch")
 

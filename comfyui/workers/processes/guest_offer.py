@@ -10,10 +10,10 @@ import json
 import logging
 import os
 
-from .... import connection
-from ....host import private_file
-from ....setup import marker
-from ...core.options import Imports, Permissions
+from ...cluster import connection
+from ...comfy_internals.host import private_file
+from ...scheduler.options import Imports, Permissions
+from ...setup import marker
 from .. import settings
 from ..planning.catalog import Catalog, list_packs, name_pack
 from . import process

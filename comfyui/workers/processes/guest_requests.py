@@ -11,13 +11,13 @@ from typing import Any, NamedTuple
 
 import folder_paths
 
-from ....prompts import graph
-from ....prompts.graph import Prompt
-from ....prompts.plan import INPUT_NODE, JobPlan, make_stand_in
-from ...protocol import guest, messages
-from ...protocol.messages import JobRequest
+from ...prompts import graph
+from ...prompts.graph import Prompt
+from ...prompts.plan import INPUT_NODE, JobPlan, make_stand_in
 from ..planning import files
 from ..planning.offers import Offer
+from ..protocol import guest, messages
+from ..protocol.messages import JobRequest
 
 
 class LocalFile(NamedTuple):

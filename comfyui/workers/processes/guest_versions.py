@@ -11,15 +11,15 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from ....prompts import graph
-from ...core import events
-from ...core.retries.proofs import GuestVersion, omit_numbers
-from ...core.workers.job import Job, Purpose
-from ...protocol import guest
-from ...protocol.messages import JobFailure, Sources
+from ...prompts import graph
+from ...scheduler import events
+from ...scheduler.retries.proofs import GuestVersion, omit_numbers
+from ...scheduler.workers.job import Job, Purpose
 from ..checks import StoredProofs
 from ..planning import sources, version_keys
 from ..planning.functions import Executed
+from ..protocol import guest
+from ..protocol.messages import JobFailure, Sources
 from . import repeats
 from .repeats import MAX_NAME_CHARACTERS, refuse
 

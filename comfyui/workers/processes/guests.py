@@ -17,23 +17,23 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from ....endpoint import faults
-from ....endpoint import guest as guest_routes
-from ....endpoint import state as endpoint_state
-from ....errors import ClusterError
-from ....prompts.graph import Prompt
-from ...core import events
-from ...core.actions import SendJob
-from ...core.gpus import GPU, find_node
-from ...core.retries import failures
-from ...protocol import guest, messages, payload
-from ...protocol.messages import JobRequest
+from ...cluster.endpoint import faults
+from ...cluster.endpoint import guest as guest_routes
+from ...cluster.endpoint import state as endpoint_state
+from ...errors import ClusterError
+from ...prompts.graph import Prompt
+from ...scheduler import events
+from ...scheduler.actions import SendJob
+from ...scheduler.gpus import GPU, find_node
+from ...scheduler.retries import failures
 from ..checks import StoredProofs
 from ..hardware import claims
 from ..job_data.node_results import NodeResults
 from ..job_data.preparation import JobData
 from ..job_data.requests import Payloads
 from ..planning import functions, offers, sources, version_keys
+from ..protocol import guest, messages, payload
+from ..protocol.messages import JobRequest
 from . import guest_requests, guest_versions, repeats
 from .children import Children
 from .conversions import Conversions

@@ -11,11 +11,11 @@ from collections.abc import Iterator
 
 import torch
 
-from ....endpoint import faults
-from ....prompts.graph import Prompt
-from ...core.retries import failures
-from ...protocol.messages import JobFailure
+from ...cluster.endpoint import faults
+from ...prompts.graph import Prompt
+from ...scheduler.retries import failures
 from ..planning import catalog
+from ..protocol.messages import JobFailure
 
 CUDA_ERROR_MEMORY_ALLOCATION = 2
 MPS_OUT_OF_MEMORY = "MPS backend out of memory"  # It begins the text of a plain RuntimeError.

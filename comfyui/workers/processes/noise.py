@@ -13,9 +13,9 @@ from typing import Any
 
 import torch
 
-from ...protocol import messages, payload
-from ..execution_thread import ExecutionThread
 from ..hardware import memory
+from ..protocol import messages, payload
+from ..running.execution_thread import ExecutionThread
 
 MAX_COUNT = 1 << 26  # The latent of a long video has a tenth as many values.
 MAX_DIMENSIONS = 16

@@ -21,14 +21,14 @@ from typing import IO, Any
 
 import psutil
 
-from .... import connection
-from ....endpoint import machine
-from ....host import job_object
-from ....host.running_prompt import CHILD_VARIABLE
-from ....setup import visibility
-from ...protocol import channel, gpu_choice, messages
+from ...cluster import connection
+from ...cluster.endpoint import machine
+from ...comfy_internals.host import job_object
+from ...comfy_internals.host.running_prompt import CHILD_VARIABLE
+from ...setup import visibility
+from ..protocol import channel, gpu_choice, messages
 
-PROGRAM = os.path.normpath(os.path.join(os.path.abspath(__file__), "../../../child/program.py"))
+PROGRAM = os.path.normpath(os.path.join(os.path.abspath(__file__), "../../../lookahead/child/program.py"))
 # A child's environment. Libraries must not contact their makers, and a child cannot find out which nodes are local.
 VARIABLES = {
     CHILD_VARIABLE: "1",

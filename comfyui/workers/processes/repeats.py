@@ -16,20 +16,20 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from ....prompts import graph
-from ....prompts.graph import Prompt
-from ....prompts.plan import INPUT_NODE, make_stand_in
-from ...calls import keys
-from ...calls import results as call_results
-from ...calls.first_steps import FirstSteps
-from ...core import events
-from ...core.retries import failures
-from ...core.retries.proofs import Replacements
-from ...core.workers.job import Job
-from ...outputs import replaced_code, results
-from ...protocol import messages, payload
+from ...node_outputs.calls import keys
+from ...node_outputs.calls import results as call_results
+from ...node_outputs.calls.first_steps import FirstSteps
+from ...node_outputs.outputs import replaced_code, results
+from ...prompts import graph
+from ...prompts.graph import Prompt
+from ...prompts.plan import INPUT_NODE, make_stand_in
+from ...scheduler import events
+from ...scheduler.retries import failures
+from ...scheduler.retries.proofs import Replacements
+from ...scheduler.workers.job import Job
 from ..job_data.node_results import NodeResults
 from ..planning import files
+from ..protocol import messages, payload
 
 # These three apply to an unequal GPU. An error is a relative L2 error.
 ROUNDING_FACTOR = 4  # A step's error may be so many times the effect of first_steps.DISTURBANCE.

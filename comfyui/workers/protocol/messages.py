@@ -37,7 +37,7 @@ class Setup(TypedDict):
     secret_files: list[str]
     own_pack: str
     lowers_integrity: bool
-    package: str  # The module name of the folder lookahead.
+    package: str  # The module name of any top-level folder of the pack, for relative imports.
     scratch: str
     environment: dict[str, str]  # ComfyUI's variables at the start of a child in its PC. A guest has none.
     kernel_cache: str  # It is set for a direct child in ComfyUI's PC, in which Triton and Inductor may start compilers.
@@ -75,7 +75,7 @@ class JobRequest(TypedDict):
     final: list[str]  # The nodes whose outputs the job does not need.
     saving: list[str]  # The nodes that may save into the scratch folder.
     unexpandable: list[str]
-    serves_rows: bool  # It computes rows of ComfyUI's steps instead of its sampling. See child/row_server.py.
+    serves_rows: bool  # It computes rows of ComfyUI's steps instead of its sampling. See shared_forward/row_server.py.
     warms_up: bool  # It first makes a forward of its own, because its model is not loaded.
     tries_steps: bool  # It sends the first steps of each node's first sampling. See calls/first_steps.py.
     source_files: dict[str, str]  # The digests of the sender's ComfyUI, for a guest with another version.
@@ -87,7 +87,7 @@ class JobRequest(TypedDict):
     has_fp16_accumulation: bool  # In ComfyUI's process, if adoptable is set.
     returned: dict[str, list[int]]  # The nodes and sockets whose outputs it sends at its end. See name_outputs.
     direct_children: int  # So many share ComfyUI's limit for pinned RAM with it.
-    copy_growth_bytes: int | None  # See driver/job_data/weight_copies.py.
+    copy_growth_bytes: int | None  # See workers/job_data/weight_copies.py.
 
 
 def name_outputs(node: str) -> str:
@@ -245,7 +245,7 @@ class Progress(TypedDict):
 
 
 class Step(TypedDict):
-    """Its payload has the latent of a watched sampling's latest step. calls/previews.py has the format."""
+    """Its payload has the latent of a watched sampling's latest step. workers/protocol/previews.py has the format."""
 
     type: Literal["step"]
     id: int

@@ -12,7 +12,7 @@ from typing import Any
 
 import comfy.model_management
 
-from ...host import values
+from ...comfy_internals.host import values
 from .channel import MAX_PAYLOAD_BYTES
 
 MAX_CACHED_BYTES = 128 << 20  # of one payload

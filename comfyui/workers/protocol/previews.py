@@ -17,8 +17,8 @@ from typing import Any
 
 import comfy.model_management
 
-from ...host import provenance
-from ..protocol import payload
+from ...comfy_internals.host import provenance
+from . import payload
 
 log = logging.getLogger("distorch")
 

@@ -31,10 +31,10 @@ import torch
 from comfy_execution import progress
 from comfy_execution.utils import current_prompt_id
 
-from ...host import interrupt as interruption
+from ...comfy_internals.host import interrupt as interruption
 from ...prompts.graph import Prompt
-from ..driver.execution_thread import ExecutionThread
-from ..driver.guard import logging_errors
+from .execution_thread import ExecutionThread
+from .guard import logging_errors
 
 Message = tuple[str, dict[str, Any]]  # An event of the executor, and its data.
 OPENING_EVENTS = ("execution_start", "execution_cached")  # Clients get only those of a prompt's first run.

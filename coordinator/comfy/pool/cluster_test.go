@@ -250,14 +250,14 @@ func TestAnotherContent(t *testing.T) {
 // TestRefusalMark holds the mark against the node pack's sentences, and the list
 // against itself.
 func TestRefusalMark(t *testing.T) {
-	text, err := os.ReadFile("../../../comfyui/refuse.py")
+	text, err := os.ReadFile("../../../comfyui/split_model/refuse.py")
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, sentence := range []string{"WAY_OUT", "WEIGHTS", "COPY"} {
 		_, rest, found := strings.Cut(string(text), "\n"+sentence+" = ")
 		if line, _, _ := strings.Cut(rest, "\n"); !found || !strings.Contains(line, localModelAdvice) {
-			t.Errorf("comfyui/refuse.py: %s says nothing of %q", sentence, localModelAdvice)
+			t.Errorf("comfyui/split_model/refuse.py: %s says nothing of %q", sentence, localModelAdvice)
 		}
 	}
 	for class, want := range map[string]bool{"ModelMergeFlux1": true, "ModelSave": true, "IPAdapterAdvanced": true, "KSampler": false, "LoraLoader": false, "RescaleCFG": false, "ModelSamplingFlux": false} {
@@ -394,7 +394,7 @@ func TestPlacementsThatAreNotHere(t *testing.T) {
 			t.Errorf("%s: %s\nthe client hears %v", name, d, h.kinds())
 		}
 	}
-	text, err := os.ReadFile("../../../comfyui/forwards/runs.py")
+	text, err := os.ReadFile("../../../comfyui/split_model/forwards/runs.py")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -110,7 +110,7 @@ func TestRecordingDecidesWhatIsReplaced(t *testing.T) {
 }
 
 func TestRefusedPartIsLoadedByTheWorker(t *testing.T) {
-	source, err := os.ReadFile("../../../comfyui/recording/refusal.py")
+	source, err := os.ReadFile("../../../comfyui/split_model/recording/refusal.py")
 	if err != nil || !strings.Contains(string(source), ownLoaderAdvice) {
 		t.Errorf("the node pack's refusals lack %q: %v", ownLoaderAdvice, err)
 	}

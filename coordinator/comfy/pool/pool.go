@@ -415,5 +415,5 @@ func (p *Pool) State() (out []WorkerState) {
 }
 
 // newClientID returns the id under which the farm submits prompts to a worker. Its form must not change,
-// because comfyui/endpoint/outage.py recognises the farms of all releases by it.
+// because comfyui/cluster/endpoint/outage.py recognises the farms of all releases by it.
 func newClientID() string { return "distorch-" + strings.ToLower(rand.Text()) }

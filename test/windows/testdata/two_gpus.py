@@ -19,8 +19,8 @@ import server
 import torch
 from aiohttp import web
 
-PACKAGE = nodes.NODE_CLASS_MAPPINGS["DistorchDemoText"].__module__.rpartition(".")[0]
-GPUS = importlib.import_module(f"{PACKAGE}.lookahead.driver.hardware.gpus")
+PACKAGE = nodes.NODE_CLASS_MAPPINGS["DistorchDemoText"].__module__.rsplit(".", 2)[0]
+GPUS = importlib.import_module(f"{PACKAGE}.workers.hardware.gpus")
 READ_NODES = GPUS.read_nodes
 C_RUNTIME = ctypes.CDLL("ucrtbase")
 

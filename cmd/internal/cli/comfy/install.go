@@ -91,7 +91,7 @@ func packFiles(named string) (fs.FS, error) {
 	if named == "" {
 		return fs.Sub(carried.NodePack, "comfyui")
 	}
-	if _, err := os.Stat(filepath.Join(named, "nodes.py")); err != nil {
+	if _, err := os.Stat(filepath.Join(named, "startup.py")); err != nil {
 		return nil, cmdutil.UsageError(fmt.Errorf("--from %s: that folder has no node pack; name the folder comfyui of distorch's repository, or leave --from out", named))
 	}
 	return os.DirFS(named), nil

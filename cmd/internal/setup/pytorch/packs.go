@@ -151,7 +151,7 @@ func (p Plan) readAnswer(ctx context.Context, address string, scope fetch.Scope,
 }
 
 // digestPack returns the digest of a pack's Python files, by which a guest child compares packs. It must equal
-// digest_pack in the node pack's lookahead/driver/planning/sources.py.
+// digest_pack in the node pack's workers/planning/sources.py.
 func digestPack(pack fs.FS) (string, error) {
 	var names []string
 	err := fs.WalkDir(pack, ".", func(name string, e fs.DirEntry, err error) error {

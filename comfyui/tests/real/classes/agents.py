@@ -44,7 +44,7 @@ class Agents:
             self._cordon_spare()
             os.environ["DISTORCH_CONNECTION"] = self.cluster.connection("classes")
             self.pack = importlib.import_module("comfyui")
-            self.client = self.pack.endpoint.state.cluster.client()
+            self.client = self.pack.cluster.endpoint.state.cluster.client()
         except BaseException:
             self.cluster.stop()
             raise

@@ -129,7 +129,7 @@ class TooLarge(VAE):
         during()
         if not is_remote:
             return vae.decode_tiled_(latent).movedim(1, -1)
-        from comfyui.recording.deployment import RecordedTarget
+        from comfyui.split_model.recording.deployment import RecordedTarget
 
         build, reserves = RecordedTarget._spec, []
 

@@ -40,8 +40,8 @@ def load(side: harness.Side, name: str, **inputs) -> tuple:
     """Runs one of ComfyUI's loaders, or its replacement."""
     if not side.is_remote:
         return side.node(name, "", **inputs)
-    from comfyui.lookahead.driver.planning.catalog import Catalog
     from comfyui.prompts import moves
+    from comfyui.workers.planning.catalog import Catalog
 
     host = Catalog.describe_host()
     host = host._replace(flags=host.flags - {"dynamic_vram"})  # The local side cannot use it without a real driver.

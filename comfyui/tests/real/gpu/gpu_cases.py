@@ -40,7 +40,7 @@ class GPU(NamedTuple):
             mock.patch.object(torch.version, "hip", "7.1" if self.amd_architecture else None),
             mock.patch.object(comfy.model_management, "FORCE_FP32", False),
             mock.patch.object(comfy.cli_args.args, "fp32_vae", False),
-            mock.patch("comfyui.recording.loading._list_nodes", return_value=[{"devices": [device]}]),
+            mock.patch("comfyui.split_model.recording.loading._list_nodes", return_value=[{"devices": [device]}]),
         ):
             yield
 
@@ -61,7 +61,7 @@ class DTypes(harness.Case):
 
     def load(self, side):
         return (
-            side.pack.recording.loading.loading(side.pack.endpoint.state.cluster)
+            side.pack.split_model.recording.loading.loading(side.pack.cluster.endpoint.state.cluster)
             if side.is_remote
             else contextlib.nullcontext()
         )
@@ -76,7 +76,7 @@ class DTypes(harness.Case):
 
 def planning_in_float32():
     """Lets the agent take a graph with float16 weights. A CPU computes them, but has no forecast for them."""
-    from comfyui.recording.deployment import RecordedTarget
+    from comfyui.split_model.recording.deployment import RecordedTarget
 
     build = RecordedTarget._spec
     return mock.patch.object(RecordedTarget, "_spec", lambda *args: {**build(*args), "dtype": "f32"})

@@ -66,8 +66,8 @@ def measure(cache_type):
     import nodes
     import torch
 
-    from comfyui.lookahead.core.actions import Placement
-    from comfyui.lookahead.executor.handover import Handover
+    from comfyui.executor.handover import Handover
+    from comfyui.scheduler.actions import Placement
 
     seen = types.SimpleNamespace()
     handover = Handover(lambda: Placement("", (), frozenset()))

@@ -23,8 +23,8 @@ def list_actions(machine):
     return {
         "psutil": functools.partial(_limit_ram, machine),
         "comfy.model_patcher": functools.partial(_scale_copies, machine),
-        ".endpoint.machine": functools.partial(_limit_commit, machine),
-        ".lookahead.driver.planning.files": functools.partial(_scale_files, machine),
+        ".cluster.endpoint.machine": functools.partial(_limit_commit, machine),
+        ".workers.planning.files": functools.partial(_scale_files, machine),
     }
 
 

@@ -54,7 +54,7 @@ def dynamic_vram():
 @functools.cache
 def _enabled_flag():
     """Returns the object with which the pack replaces a true aimdo_enabled. It must be called before any load."""
-    from comfyui.recording import loading
+    from comfyui.split_model.recording import loading
 
     with mock.patch.object(comfy.memory_management, "aimdo_enabled", True):
         loading.install()

@@ -17,13 +17,13 @@ _originals = {}
 
 
 def _load(name):
-    package = nodes.NODE_CLASS_MAPPINGS["DistorchDemoText"].__module__.rpartition(".")[0]
+    package = nodes.NODE_CLASS_MAPPINGS["DistorchDemoText"].__module__.rsplit(".", 2)[0]
     return importlib.import_module(f"{package}.{name}")
 
 
 def _read_estimates(*args):
     estimates = _originals["read"](*args)
-    places = _load("lookahead.core.timing.route_times")
+    places = _load("scheduler.timing.route_times")
     if (here := estimates.by_place.get(places.HERE)) is None:
         return estimates
     by_place = {places.HERE: here, places.TOGETHER: here._replace(seconds=here.seconds / SPEEDUP)}
@@ -38,8 +38,8 @@ def _make_spec(*args, **kwargs):
 async def divide_videos(request):
     is_on = (await request.json())["is_on"]
     for module, name, changed in (
-        (_load("lookahead.driver.hardware.estimates"), "read", _read_estimates),
-        (_load("nodes"), "replica_spec", _make_spec),
+        (_load("workers.hardware.estimates"), "read", _read_estimates),
+        (_load("nodes.nodes"), "replica_spec", _make_spec),
     ):
         original = _originals.setdefault(name, getattr(module, name))
         setattr(module, name, changed if is_on else original)

@@ -22,18 +22,18 @@ import torch
 from aiohttp import web
 
 NODE_CLASS_MAPPINGS = {}
-PACKAGE = nodes.NODE_CLASS_MAPPINGS["DistorchDemoText"].__module__.rpartition(".")[0]
+PACKAGE = nodes.NODE_CLASS_MAPPINGS["DistorchDemoText"].__module__.rsplit(".", 2)[0]
 HANG_SECONDS = 60
 MODEL_BYTES = 8 << 30
 # These limits of a few real seconds would expire on a busy machine.
 SHORT_LIMITS = (
-    "cluster.FIRST_SECONDS",
-    "cluster.LIST_TIMEOUT",
-    "endpoint.machine.TIMEOUT_SECONDS",
-    "forwards.replicas.TIMEOUT_SECONDS",
-    "lookahead.driver.hardware.claims.VACATE_SECONDS",
-    "lookahead.driver.hardware.gpus.TIMEOUT_SECONDS",
-    "lookahead.executor.ways.choice.ASK_SECONDS",
+    "cluster.cluster.FIRST_SECONDS",
+    "cluster.cluster.LIST_TIMEOUT",
+    "cluster.endpoint.machine.TIMEOUT_SECONDS",
+    "split_model.forwards.replicas.TIMEOUT_SECONDS",
+    "workers.hardware.claims.VACATE_SECONDS",
+    "workers.hardware.gpus.TIMEOUT_SECONDS",
+    "executor.ways.choice.ASK_SECONDS",
 )
 
 
@@ -48,7 +48,7 @@ def replace(owner, name, value):
 
 def record_forwards():
     """A split model's forward takes as long as a step of ComfyUI's own model."""
-    client = load("client").Client
+    client = load("cluster.client").Client
     call = client.call
 
     def record_and_call(self, method, path, *args, **kwargs):
@@ -63,7 +63,7 @@ def record_forwards():
 
 
 def record_hashes():
-    digests = load("lookahead.calls.digests")
+    digests = load("node_outputs.calls.digests")
     digest_tensor = digests.digest_tensor
 
     def record_and_digest(tensor):
@@ -114,8 +114,8 @@ def add_gpus():
     torch.cpu.get_device_properties = lambda _: types.SimpleNamespace(uuid=opened)
     if opened != "GPU-first":
         change_noise()
-        replace(load("lookahead.driver.hardware.memory"), "measure_own_gpu_memory", measure_models)
-    gpus = load("lookahead.driver.hardware.gpus")
+        replace(load("workers.hardware.memory"), "measure_own_gpu_memory", measure_models)
+    gpus = load("workers.hardware.gpus")
     read_nodes = gpus.read_nodes
 
     def read_one_pc(previous):
@@ -137,7 +137,7 @@ def add_fault():
     A factor with the suffix " before a job" spares the check that follows the previous job. So does the suffix
     " after an update", with which the stored pass no longer counts.
     """
-    check = load("lookahead.child.kernel_check")
+    check = load("workers.child.kernel_check")
     measure_errors, begin_job = check.measure_errors, check.KernelCheck.begin_job
     beginning = threading.Event()
 
@@ -183,13 +183,13 @@ def count_plans(dispatcher):
 
 
 def install(routes):
-    installation = load("lookahead.state").installation
+    installation = load("executor.state").installation
     dispatcher = installation.hooks.dispatcher
     replace(dispatcher, "clock", script.read_clock)
     plans = count_plans(dispatcher)
     if limit := os.environ.get("RIG_SMOKE_TEST_SECONDS"):
         for name in ("STEP_SECONDS", "CANCEL_SECONDS"):
-            replace(load("lookahead.executor.smoke_test"), name, float(limit))
+            replace(load("executor.smoke_test"), name, float(limit))
     else:  # Its prompts would come between those of a scene.
         installation.hooks.smoke_test._due.clear()
         replace(dispatcher.effects, "needs_built_in_check", False)
@@ -255,7 +255,7 @@ def install(routes):
     @routes.post("/probe/share-single-images")
     async def share_single_images(request):
         """Makes either all GPUs together or ComfyUI's own the fastest route, so that no forecast decides a test."""
-        core = load("lookahead.core.placement.routes")
+        core = load("scheduler.placement.routes")
         is_on = (await request.json())["is_on"]
 
         def choose(situation):
@@ -267,7 +267,7 @@ def install(routes):
         override(core, "_choose_fastest", choose)
         return web.json_response({})
 
-    verdict = load("checking.verdict")
+    verdict = load("checks.verdict")
     measure_error = verdict.measure_error
 
     @routes.post("/probe/scale-checked-step")
@@ -281,8 +281,8 @@ def install(routes):
         replace(verdict, "measure_error", measure_scaled)
         return web.json_response({})
 
-    steps = load("lookahead.calls.steps")
-    sampling = load("lookahead.executor.shared_steps").SharedSampling
+    steps = load("shared_forward.steps")
+    sampling = load("executor.shared_steps").SharedSampling
     describe_runtime, send_rows = steps.describe_runtime, sampling._send
 
     @routes.post("/probe/share-steps")
@@ -291,7 +291,7 @@ def install(routes):
 
         With joins_late, that GPU joins at the second step. runtime replaces ComfyUI's own description of its runtime.
         """
-        situations = load("lookahead.core.placement.situations")
+        situations = load("scheduler.placement.situations")
         fields = await request.json()
         is_equal = fields["is_equal"]
 
@@ -306,15 +306,15 @@ def install(routes):
             return situations.Sharing(partner, situations.route_times.Timing(1.0), is_ready=True)
 
         override(situations, "_find_sharing", (lambda *_: None) if is_equal is None else share_always)
-        waiting = load("lookahead.core.placement.partners")
+        waiting = load("scheduler.placement.partners")
         override(waiting, "_is_worth_waiting", lambda *_: True)  # A busy machine must not decide a test.
         override(waiting, "_is_about_to_join", lambda *_: True)
         override(sampling, "_send", send_late if fields.get("joins_late") else send_rows)
         override(steps, "describe_runtime", lambda: fields.get("runtime", describe_runtime()))
         return web.json_response({})
 
-    memory = load("lookahead.driver.hardware.memory")
-    files = load("lookahead.driver.planning.files")
+    memory = load("workers.hardware.memory")
+    files = load("workers.planning.files")
     measure_ram, measure_models = memory.measure_available_ram, files.measure_models
 
     @routes.post("/probe/ram")
@@ -344,7 +344,7 @@ def install(routes):
 
     @routes.post("/probe/fail-check")
     async def fail_check(request):
-        store = load("checking.store")
+        store = load("checks.store")
         for gpu in dispatcher.query(lambda state: state.household.gpus):
             store.open_store().record(
                 store.Outcome(gpu.identity, "other.safetensors", "1", "automatic", False, 1.0, 0.0)
@@ -369,6 +369,6 @@ else:
     record_forwards()
     record_hashes()
     if "RIG_HAS_UNEQUAL_GPU" in os.environ:
-        replace(load("lookahead.core.gpus").GPU, "rounds_like_own", False)
-    if load("lookahead.state").installation.hooks is not None:
+        replace(load("scheduler.gpus").GPU, "rounds_like_own", False)
+    if load("executor.state").installation.hooks is not None:
         install(server.PromptServer.instance.routes)
