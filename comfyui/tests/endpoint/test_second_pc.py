@@ -14,11 +14,12 @@ import test_cluster
 import torch
 from case import HANG_SECONDS
 
-from comfyui import nodes, remote
-from comfyui.cluster import DEMO, Cluster
-from comfyui.endpoint import agent_errors, faults
-from comfyui.endpoint import state as endpoint_state
+from comfyui.cluster.cluster import DEMO, Cluster
+from comfyui.cluster.endpoint import agent_errors, faults
+from comfyui.cluster.endpoint import state as endpoint_state
 from comfyui.errors import ORIGINAL
+from comfyui.nodes import nodes
+from comfyui.split_model.forwards import runs
 from endpoint.test_namesakes import TwoPCs
 
 # Starts the agent's worker, which runs the file `fault` before each of its commands.
@@ -106,7 +107,7 @@ class SecondPC(unittest.TestCase):
         )
 
     def test_out_of_memory(self):
-        with mock.patch.object(remote, "PATIENCE_SECONDS", 0):
+        with mock.patch.object(runs, "PATIENCE_SECONDS", 0):
             fault = self.find_fault("if cmd['op'] == 'run': raise torch.cuda.OutOfMemoryError('CUDA out of memory')")
         self.assertEqual(fault.summary, "b ran out of memory while computing")
 
@@ -118,7 +119,7 @@ class SecondPC(unittest.TestCase):
         self.assertNotIn("Does not fit", str(self.list_models()))
 
     def test_worker_that_crashes(self):
-        with mock.patch.object(remote, "PATIENCE_SECONDS", 0):
+        with mock.patch.object(runs, "PATIENCE_SECONDS", 0):
             fault = self.find_fault("if cmd['op'] == 'run': print('Segmentation fault', flush=True); os._exit(139)")
         self.assertEqual(fault.summary, "b cannot use its GPU")
         self.assertIn("Segmentation fault", fault.detail)

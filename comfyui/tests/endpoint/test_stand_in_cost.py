@@ -18,10 +18,12 @@ import test_cluster
 import torch
 from models.test_recorder import Model, noise, remote_twin
 
-from comfyui import cluster as clusters
-from comfyui import recording, remote, wire
-from comfyui.endpoint import state as endpoint_state
-from comfyui.recording import deployment
+from comfyui import wire
+from comfyui.cluster import cluster as clusters
+from comfyui.cluster.endpoint import state as endpoint_state
+from comfyui.split_model import recording
+from comfyui.split_model.forwards import runs
+from comfyui.split_model.recording import deployment
 
 DEMO = os.path.join(test_cluster.ROOT, "demo", "demo.safetensors")
 WIDTH = 256
@@ -94,8 +96,8 @@ class EqualCharges(unittest.TestCase):
         context = noise(1, 40, WIDTH)
 
         def run_on_agent(seed):
-            run = remote.Run()
-            self.addCleanup(remote.end, cluster, run)
+            run = runs.Run()
+            self.addCleanup(runs.end, cluster, run)
             with backend.running(run):
                 recording.call(backend, model, noise(1, 4, 32, 32, seed=seed), context)
 

@@ -8,10 +8,10 @@ import unittest
 
 from prompts import node, plan_of, prompt, refuse_guest, sampler, unchanged
 
-from comfyui.lookahead.core.actions import Placement
-from comfyui.lookahead.executor import substitution
+from comfyui.executor import substitution
 from comfyui.prompts import graph, moves
 from comfyui.prompts.plan import Mode
+from comfyui.scheduler.actions import Placement
 
 # The agent cannot load these files.
 LOCAL_CLIP = node("CLIPLoader", clip_name="large_t5.ckpt")
@@ -47,6 +47,14 @@ class Plans(unittest.TestCase):
     def test_cluster_encodes_samples_and_decodes(self):
         found = plan().split
         self.assertEqual((found.nodes, found.left_out), ({"model", "clip", "vae", "text", "sampler", "decode"}, None))
+
+    def test_pipe_without_a_model_loads_none(self):
+        found = plan(
+            first=node("OtherContext"),
+            second=node("OtherContext", pipe=["first", 0], model=["model", 0]),
+            sampler=sampler(model=["second", 1]),
+        ).split
+        self.assertLessEqual({"model", "sampler", "decode"}, found.nodes)
 
     def test_local_models_stay_in_comfyui(self):
         found = plan(clip=LOCAL_CLIP, vae=LOCAL_VAE).split

@@ -15,12 +15,12 @@ from comfy.patcher_extension import CallbacksMP, WrappersMP
 from comfy.samplers import Guider
 from local_forwards import LocalForwards
 
-from comfyui import remote
-from comfyui.deferred import batches
-from comfyui.forwards import model_calls, replicas
-from comfyui.models import diffusion
-from comfyui.recording import headers
-from comfyui.sampling import batching
+from comfyui.split_model import remote
+from comfyui.split_model.deferred import batches
+from comfyui.split_model.forwards import model_calls, replicas, runs
+from comfyui.split_model.models import diffusion
+from comfyui.split_model.recording import headers
+from comfyui.split_model.sampling import batching
 from models import test_recorded
 from models.test_recorder import noise
 
@@ -46,7 +46,7 @@ class HandWrittenCase(case.Connected):
     def setUp(self):
         super().setUp()
         self.model, self.in_flight, self.forwards = self.load(), [], []
-        start, gather, lock, uncollected = remote.RemoteModel.start, remote.gather, threading.Lock(), set()
+        start, gather, lock, uncollected = remote.RemoteModel.start, runs.gather, threading.Lock(), set()
 
         def log_start(*args):
             forwards, futures = start(*args)
@@ -62,7 +62,7 @@ class HandWrittenCase(case.Connected):
             return gather(forwards, *args)
 
         self.enterContext(mock.patch.object(remote.RemoteModel, "start", log_start))
-        self.enterContext(mock.patch.object(remote, "gather", log_gather))
+        self.enterContext(mock.patch.object(runs, "gather", log_gather))
         self.enterContext(mock.patch.object(replicas, "count_ready", return_value=2))
 
 
@@ -136,7 +136,7 @@ class RecordedCase(case.Connected):
 class Recorded(RecordedCase):
     def assert_like_sequence(self, make_model, cfg=1.0):
         """Returns the largest number of forwards in flight."""
-        with mock.patch("comfyui.recording.ahead.Predictor.predict", return_value=None):
+        with mock.patch("comfyui.split_model.recording.ahead.Predictor.predict", return_value=None):
             want = sample_in_sequence(make_model(), cfg)
         self.forwards.in_flight.clear()
         self.assertTrue(torch.equal(sample(make_model(), cfg), want))

@@ -109,6 +109,16 @@ class DirectChild(Partner, SharedRig):
         self.assertEqual(self.list_gpus(result), 2 * ["this GPU", self.rig.helper], self.comfyui.read_log())
         self.assert_like_alone(prompt, result)
 
+    def test_a_workflow_that_only_shares_its_steps_gets_a_spot_check(self):
+        def count_passes():
+            return self.comfyui.read_log().count("passed the automatic check: Its")
+
+        before = count_passes()
+        sampler = make_sampler(model=["lora", 0], cfg=3.0, negative=["bad", 0], sampler_name="heun")
+        result = self.comfyui.run(make_guided_prompt(sampler=sampler))
+        self.assertEqual(self.list_gpus(result), ["this GPU", self.rig.helper], self.comfyui.read_log())
+        self.comfyui.wait_until("the partner is checked", lambda: self.rig.plan(0.5) and count_passes() > before)
+
     def test_a_packs_lora_loader_is_shared(self):
         prompt = make_guided_prompt(lora=node("LoraStack", model=["model", 0], lora_name=LORA, strength_model=0.6))
         result = self.comfyui.run(prompt)

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Replays a segment of a report's event log in a fresh core. checking/report_events.py describes its form.
+"""Replays a segment of a report's event log in a fresh core. checks/report_events.py describes its form.
 
 A report comes from a stranger, so it can only create objects of the core's own classes, and calls none of their code
 while it is read, except for hashing.
@@ -15,11 +15,11 @@ import itertools
 import json
 from typing import NamedTuple
 
-from comfyui.lookahead.core.scheduler import Scheduler
-from comfyui.lookahead.core.workers.job import Job
-from comfyui.lookahead.driver import snapshots
-from comfyui.lookahead.reasons import Clause, Reason
+from comfyui.executor.driver import snapshots
 from comfyui.lru import LRU
+from comfyui.scheduler.reasons import Clause, Reason
+from comfyui.scheduler.scheduler import Scheduler
+from comfyui.scheduler.workers.job import Job
 
 COLLECTIONS = {cls.__name__: cls for cls in (list, tuple, set, frozenset)}
 
@@ -46,16 +46,16 @@ def replay(segment):
     reader = _Reader(segment)
     scheduler = Scheduler()
     scheduler.state = reader.read(segment["state"])
-    for now, value, logged in map(json.loads, segment["steps"]):
+    for seconds, value, logged in map(json.loads, segment["steps"]):
         event = reader.read(value)
         error = None
         try:
-            actions = scheduler.step(now, event)
+            actions = scheduler.step(seconds, event)
         except Exception as raised:
             error = raised
             actions = scheduler.recover(event)
         reader.jobs.update({action.job.id: action.job for action in actions if getattr(action, "job", None)})
-        yield Step(now, event, actions, error, logged)
+        yield Step(seconds, event, actions, error, logged)
 
 
 def _find_class(name):

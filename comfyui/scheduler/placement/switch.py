@@ -1,0 +1,187 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""What Use my other GPUs has learned about each workflow: which workers have its models, and whether it has returned to
+ComfyUI because the other GPUs made it slower.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+
+from ...lru import LRU
+from ...prompts import graph
+from ...prompts.plan import Mode, Plan
+from ..actions import Outbox
+from ..reasons import Reason
+from ..retries import backoffs
+from ..retries.backoffs import Attempt, Backoffs, Scope
+from ..workers.job import Job
+
+# KJNodes' node only chooses an attention kernel. A whole video in the background would be a long wait for that proof.
+SAGE_NODE = "PathchSageAttentionKJ"
+# These nodes of other packs only read LoRA files and patch a clone of the model. A language model has read them.
+LORA_LOADERS = (
+    "CR Apply LoRA Stack",
+    "CR Load LoRA",
+    "Lora Loader Stack (rgthree)",
+    "LoraLoader|pysssss",
+    "LoraTagLoader",
+    "Power Lora Loader (rgthree)",
+    "easy loraStackApply",
+)
+MAX_WORKFLOWS = 32
+# A queue is slow if its delegated nodes exceed their baselines by both margins. A baseline is a best time.
+SLOW_RATIO = 1.1
+MIN_LOSS_SECONDS = 1.0
+
+
+@dataclasses.dataclass
+class _Workflow:
+    warm: set[str] = dataclasses.field(default_factory=set)  # GPUs that have made a step
+    complete: set[str] = dataclasses.field(default_factory=set)  # GPUs that have run a job with all of its models
+    tried: set[str] = dataclasses.field(default_factory=set)  # GPUs that have had a warm-up while ComfyUI was idle
+    requested: set[str] = dataclasses.field(default_factory=set)  # GPUs that get a further one, to be measured
+
+
+def _identify_speedup(plan: Plan) -> Scope:
+    return Scope(Attempt.SPEEDUP, work=(plan.files, plan.kind))
+
+
+class Switch:
+    def __init__(self, outbox: Outbox, table: Backoffs) -> None:
+        self._backoffs = table
+        self._outbox = outbox
+        self._workflows: LRU[frozenset[str], _Workflow] = LRU(MAX_WORKFLOWS)
+        self._clean_classes = {SAGE_NODE}  # and those that a confined child has run to their end
+        self._times: dict[str, tuple[Plan, float, float]] = {}  # the running queue's sums of record_times, by Plan.kind
+
+    def _find(self, plan: Plan) -> _Workflow:
+        return self._workflows.get(plan.files) or _Workflow()
+
+    def _use(self, plan: Plan) -> _Workflow:
+        """Returns an entry that may be changed, and evicts the least recently changed one."""
+        workflow = self._workflows[plan.files] = self._find(plan)
+        return workflow
+
+    def is_warm(self, plan: Plan, gpu: str) -> bool:
+        return gpu in self._find(plan).warm
+
+    def list_complete(self, plan: Plan) -> list[str]:
+        return sorted(self._find(plan).complete)
+
+    def needs_warm_up(self, plan: Plan, gpu: str) -> bool:
+        workflow = self._find(plan)
+        return gpu in workflow.requested or gpu not in workflow.complete | workflow.tried
+
+    def request_warm_up(self, plan: Plan, gpu: str) -> None:
+        self._use(plan).requested.add(gpu)
+
+    def note_loaded(self, plan: Plan, gpu: str) -> None:
+        """Notes that a GPU's child has loaded a workflow's files, without a step."""
+        self._use(plan).warm.add(gpu)
+
+    def note_idle_warm_up(self, plan: Plan, gpu: str) -> None:
+        """An idle ComfyUI tries each GPU once, so that a GPU that cannot run a workflow is not kept busy."""
+        workflow = self._use(plan)
+        workflow.tried.add(gpu)
+        workflow.requested.discard(gpu)
+
+    def forget_idle_warm_up(self, plan: Plan, gpu: str) -> None:
+        self._find(plan).tried.discard(gpu)
+
+    def forget_idle_warm_ups(self) -> None:
+        for workflow in self._workflows.values():
+            workflow.tried.clear()
+
+    def record(self, job: Job) -> None:
+        """Learns from a job's progress or end."""
+        workflow = self._use(job.plan)
+        if job.pace.done:
+            workflow.warm.add(job.gpu)
+        if job.has_sampled:
+            workflow.complete.add(job.gpu)
+            self._clean_classes.update(job.cut.prompt[node]["class_type"] for node in job.list_nodes())
+
+    def forget_warmth(self, plan: Plan, gpu: str) -> None:
+        """Notes that a GPU may have lost a workflow's files."""
+        self._find(plan).warm.discard(gpu)
+
+    def forget_gpu(self, plan: Plan, gpu: str) -> None:
+        """Notes that a GPU's worker must load a workflow again."""
+        workflow = self._find(plan)
+        for gpus in (workflow.warm, workflow.complete, workflow.tried):
+            gpus.discard(gpu)
+
+    def list_repeatable_nodes(self, plan: Plan) -> set[str]:
+        """Returns the nodes that are known to have no side effects, so that a restart may run them a second time.
+
+        A job proves only that a node writes no file and opens no connection. A builder with IS_CHANGED may also count
+        its runs, as a node that cycles through LoRAs does.
+        """
+        builders = {node for node, _ in plan.objects}
+        repeatable = set(plan.movable)
+        for node, value in plan.prompt.items():
+            kind = plan.classes[node]
+            is_clean = value["class_type"] in self._clean_classes and not (kind.may_change and node in builders)
+            if kind.is_pure or is_clean or value["class_type"] in LORA_LOADERS:
+                repeatable.add(node)
+        return repeatable
+
+    def find_untried_node(self, plan: Plan) -> str:
+        """Names a node that takes or builds a model and may have side effects, or returns "".
+
+        Such a node would run twice if its prompt changed between ComfyUI's models and the cluster's.
+        """
+        builders = {node for node, _ in plan.objects}
+        split = plan.find_split()
+        repeatable = self.list_repeatable_nodes(plan)
+        for node in plan.prompt:
+            has_model = node in builders or plan.takes_model(node)
+            if has_model and node not in repeatable and split and node in split.nodes:
+                return graph.describe_node(plan.prompt, node)
+        return ""
+
+    def record_times(self, plan: Plan, seconds: float, alone_seconds: float) -> None:
+        """Adds the time that ComfyUI spent on a prompt's delegated nodes, and their time in ComfyUI alone."""
+        _, spent, alone = self._times.get(plan.kind, (plan, 0.0, 0.0))
+        self._times[plan.kind] = plan, spent + seconds, alone + alone_seconds
+
+    def end_queue(self) -> bool:
+        """Counts the slow workflows of a finished queue. Returns whether one of them now returns to ComfyUI."""
+        times = self._times
+        self._times = {}
+        has_return = False
+        count = backoffs.POLICIES[Attempt.SPEEDUP].any_failures
+        for plan, seconds, alone in times.values():
+            scope = _identify_speedup(plan)
+            cause = Reason.SLOWER(count=count, seconds=seconds, alone=alone)
+            if self.has_returned(plan):
+                continue
+            if seconds <= max(SLOW_RATIO * alone, alone + MIN_LOSS_SECONDS):
+                self._backoffs.forget(scope)
+            elif self._count_loss(scope, plan, cause):
+                has_return = True
+        return has_return
+
+    def has_returned(self, plan: Plan) -> bool:
+        """Returns whether ComfyUI computes all prompts of this kind, because the other GPUs were repeatedly slower."""
+        return self._backoffs.is_suspended(_identify_speedup(plan))
+
+    def list_returns(self) -> list[str]:
+        """Returns the tab's notice for each workflow that has returned to ComfyUI."""
+        scopes = self._backoffs.list_causes(Attempt.SPEEDUP)
+        return sorted(set(map(self._backoffs.explain, scopes)) - {""})
+
+    def _count_loss(self, scope: Scope, plan: Plan, cause: str) -> bool:
+        """Returns whether a workflow now returns to ComfyUI. cause completes the sentence "the cluster ..."."""
+        loaders = {node for listed in plan.loaders.values() for node in listed}
+        files = " and ".join(sorted({plan.movable[node].name for node in loaders & plan.movable.keys()}))
+        if plan.mode is Mode.SHARED:
+            notice = Reason.IMAGES_RETURN(files=files, cause=cause)
+        else:
+            notice = Reason.WORKFLOW_RETURNS(files=files, cause=cause)
+        if not self._backoffs.count(scope, notice):
+            return False
+        self._outbox.log(f"{notice} To undo that, press Try my other GPUs again in the distorch tab.")
+        return True

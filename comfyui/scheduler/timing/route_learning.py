@@ -1,0 +1,146 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Records where a prompt was sampled and how long it took, for the routes of later prompts."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from ...prompts.plan import Mode
+from .. import events
+from ..placement import origins, situations
+from ..placement.routes import Cause, Engine, name_place
+from ..queued import Running
+from ..reasons import Reason
+from ..retries import backoffs, failures
+from ..retries.backoffs import Attempt, Scope
+from ..state import State
+from . import route_times
+from .estimates import TOGETHER
+from .forecast import HERE
+from .pace import Loaded
+
+
+def record_forwards(state: State, running: Running, event: events.ForwardsCounted) -> None:
+    if running.item.plan.mode is Mode.OTHER_PCS:
+        route_times.record_forwards(state, running.item.plan, event.per_step)
+
+
+def note_sampling(state: State, running: Running, event: events.SamplingEnded) -> None:
+    """An earlier origin stays if only a setback has kept the sampling from returning there."""
+    item = running.item
+    digest = item.name_sampling(event.node)
+    origin = origins.make_origin(state.household, event.place, event.engine)._replace(shares=event.shares)
+    if event.partner is not None:
+        origin = origins.make_shared_origin(event.partner)
+        if event.has_replaced_partner and not event.partner.is_equal and not running.route.warning:
+            running.route = dataclasses.replace(running.route, warning=Reason.MAY_NOT_REPEAT(gpu=event.partner.gpu))
+    running.origins[event.node] = origin
+    known = running.wanted.get(event.node) or state.origins.find(digest)
+    is_run_on = bool(item.run_on) and event.place != HERE
+    is_chosen = running.route.cause is Cause.CHOICE and running.route.place == event.place
+    is_automatic = situations.is_automatic(state, item)
+    has_returned = known is None or known == origin or event.partner is not None and known.key == origin.key
+    if has_returned or is_run_on or is_chosen or not is_automatic and not item.run_on:
+        state.origins.record(digest, origin)
+    elif known is not None and is_automatic and not running.route.warning:
+        running.route = dataclasses.replace(running.route, warning=_describe_deviation(known, origin))
+        state.notes.report(running.route.warning)
+    if not is_run_on:  # Run on has its own keys in ComfyUI's cache.
+        state.origins.note_cached(digest, origin, running.members.get(event.node, set()))
+
+
+def _describe_deviation(known: origins.Origin, origin: origins.Origin) -> str:
+    if (known.key, known.engine) == (origin.key, origin.engine):
+        return Reason.OTHER_SHARES()
+    if known.key == origin.key:
+        return Reason.OTHER_CODE(origin=known.name)
+    return Reason.OTHER_PLACE(origin=known.name, place=origin.name)
+
+
+def learn(state: State, running: Running, event: events.PromptEnded) -> None:
+    """Learns from a prompt that has ended."""
+    item = running.item
+    route = running.route
+    plan = route_times.unshare(item.plan)
+    if not situations.is_automatic(state, item):
+        return
+    if route.place != HERE and event.fallback_reason:
+        state.backoffs.count(backoffs.identify_route(plan, route.place), event.fallback_reason)
+        state.routing.loaded.pop(route.place, None)
+    if not event.is_success or event.fallback_reason or running.origins.keys() != plan.loaders.keys():
+        return
+    if running.has_divided_steps:
+        _judge_partner(state, running, event)
+        return
+    if route.partner is not None and running.taken_job is None:
+        state.backoffs.count(backoffs.identify_partner(plan, route.partner.gpu), Reason.NO_DIVISION())
+    if running.taken_job is not None and running.taken_job.gpu != route.place:
+        return  # It was sampled ahead.
+    # A queue's prompts compete with the jobs for the CPU, and a job's prompt may have begun early.
+    is_typical = running.is_single and running.is_warm and not event.is_cold and not running.has_had_job_before
+    seconds = _measure_total(state, running, is_typical)
+    members = tuple(sorted(running.list_members())) if route.place == TOGETHER else ()
+    if members:
+        state.routing.members[route_times.identify_group(state, plan, route.engine)] = members
+    if seconds is not None and route.engine is Engine.MIXED:
+        route_times.record_mixed_total(state, plan, seconds)
+    elif seconds is not None and len(members) != 1:
+        route_times.record_total(state, plan, route.place, seconds)
+    if len(members) == 1:
+        _note_unshared(state, running)
+        return
+    if route.place == HERE:
+        route_times.record_local_success(state, plan)
+        _plan_trials(state, running)
+        return
+    state.backoffs.forget(backoffs.identify_route(plan, route.place))
+    if running.taken_job is None:
+        state.routing.loaded[route.place] = Loaded.of(plan)
+
+
+def _measure_total(state: State, running: Running, is_typical: bool) -> float | None:
+    """Returns the seconds that an ended prompt takes with loaded models, or None if it does not show them."""
+    if running.has_restarted:  # A second run skips samplers.
+        return None
+    if is_typical:
+        return state.now - running.began
+    if running.route.place != TOGETHER or not running.pace.is_timed:
+        return None
+    # No job measures this place, and a user who alternates between models has only prompts that load them.
+    step_seconds = sum(timed.step_seconds * timed.steps for timed in running.pace.time_samplers().values())
+    return step_seconds + state.now - running.pace.last_step
+
+
+def _judge_partner(state: State, running: Running, event: events.PromptEnded) -> None:
+    """A small model may compute a whole batch as fast as one row, so that a partner only adds waiting."""
+    if (partner := running.route.partner) is None:
+        return
+    scope = backoffs.identify_partner(running.item.plan, partner.gpu)
+    seconds, alone_seconds = event.delegated_times or (0.0, 0.0)
+    if seconds > alone_seconds:
+        state.backoffs.count(scope, Reason.ROWS_TOO_LATE(gpu=partner.gpu))
+    else:
+        state.backoffs.forget(scope)
+
+
+def _note_unshared(state: State, running: Running) -> None:
+    """The time of one GPU says nothing about all together, so a backoff ends that route instead of a measurement."""
+    plan = running.item.plan
+    state.routing.loaded[TOGETHER] = Loaded.of(plan)
+    if running.route.cause is Cause.SPEED:
+        summary = Reason.NOT_SHARED(place=name_place(min(running.list_members())))
+        failure = failures.Failure(failures.UNSHARED, summary, "")
+        state.backoffs.count(backoffs.identify_route(plan, TOGETHER), failure)
+
+
+def _plan_trials(state: State, running: Running) -> None:
+    """Has an idle GPU repeat the prompt if it may be faster than its times say."""
+    plan = running.item.plan
+    if running.is_single and running.route.cause is Cause.SPEED:
+        for gpu in route_times.list_promising(state, plan):
+            scope = Scope(Attempt.TRIAL, gpu, plan.shape)
+            if not state.backoffs.is_suspended(scope):
+                state.backoffs.count(scope, "it was measured recently")
+                state.switch.request_warm_up(plan, gpu)

@@ -1,0 +1,89 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The interface of the automatic check, which the package checking implements on top of this one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Container, Sequence
+from typing import Any, Protocol
+
+from ..prompts.graph import Link
+from ..scheduler.gpus import GPU, Household
+from ..scheduler.placement.routes import GroupDoubt
+from ..scheduler.queued import Queued
+from ..scheduler.workers.job import Job, Reference
+from .processes.repeats import Repeat
+from .protocol.messages import KernelFault
+
+
+class GroupChecks(Protocol):
+    """The check of all GPUs together, which a video needs before it moves there for speed."""
+
+    divides_videos: bool  # The dispatcher copies that setting here.
+
+    def find_doubt(self, item: Queued, household: Household) -> GroupDoubt | None: ...
+
+    def verify(self, item: Queued, node: str, household: Household, find_output: Callable[[Link], Any]) -> None:
+        """Raises an error if the cluster must not compute a node. find_output reads ComfyUI's cache."""
+
+    def refuse_failed(self, item: Queued, node: str, household: Household) -> None:
+        """Is like verify, but accepts a model without an outcome."""
+
+    def forget_failures(self) -> None: ...
+
+
+class StoredProofs(Protocol):
+    """What has been proven about versions of ComfyUI: by guests that have another one, and by the smoke test.
+
+    A pair identifies the sources of two ComfyUIs, and a key is a Plan.version_key or lists proven or refused lines.
+    For the smoke test, they identify ComfyUI's executor with its adapter, and a step.
+    """
+
+    def list_keys(self, pair: str) -> frozenset[str]: ...
+
+    def add(self, pair: str, key: str) -> None: ...
+
+    def remove(self, pairs: Container[str], keys: Container[str]) -> None: ...
+
+
+class Checks(Protocol):
+    """Any thread may call these methods. None is called under the dispatcher's lock."""
+
+    @property
+    def group(self) -> GroupChecks: ...
+
+    @property
+    def proofs(self) -> StoredProofs: ...
+
+    def list_excluded(self, gpus: Sequence[GPU]) -> tuple[str, ...]:
+        """Returns the names of the GPUs that have failed a check."""
+
+    def note_workflow(self, item: Queued) -> bool:
+        """Is called before ComfyUI's own models compute a prompt. Returns whether a GPU is due for its spot check."""
+
+    def describe_model(self, patcher: Any, conditions: list[Any], options: dict[str, Any]) -> object:
+        """Returns what conclude must know about ComfyUI's MODEL. It is called during a reference's first forward."""
+
+    def list_unchecked(
+        self, household: Household, with_workers: Collection[str], reference: Reference | None
+    ) -> frozenset[str]:
+        """Returns the GPUs that are due for a spot check. with_workers has the GPUs that can have a worker."""
+
+    def conclude(self, job: Job, repeat: Repeat, has_other_version: bool) -> tuple[str, ...]:
+        """Records the outcome of a repeat. A partial one can only fail. Returns the names of all excluded GPUs."""
+
+    def find_checked_code(self, gpu: str) -> str:
+        """Returns KernelsChecked.code of a GPU's stored pass of the built-in check, or ""."""
+
+    def conclude_built_in(self, gpu: str, code: str, fault: KernelFault | None) -> tuple[str, ...]:
+        """Records an outcome of the built-in check. After a fault, it returns the names of all excluded GPUs."""
+
+    def note_failure(self, job: Job, note: str) -> None:
+        """Keeps a check from being listed again."""
+
+    def describe(self, household: Household, is_switch_on: bool) -> list[dict[str, Any]]:
+        """Returns the tab's entry for each GPU."""
+
+    def reset(self) -> None:
+        """Allows new attempts, because ComfyUI loads its models again."""
