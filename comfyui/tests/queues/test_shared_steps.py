@@ -111,7 +111,7 @@ class DirectChild(Partner, SharedRig):
 
     def test_a_workflow_that_only_shares_its_steps_gets_a_spot_check(self):
         def count_passes():
-            return self.comfyui.read_log().count("passed the automatic check: Its")
+            return self.comfyui.read_log().count("passed the automatic check")
 
         before = count_passes()
         sampler = make_sampler(model=["lora", 0], cfg=3.0, negative=["bad", 0], sampler_name="heun")
