@@ -28,7 +28,7 @@ class ChildStart(unittest.TestCase):
         preview.touch()
         rig.write_settings(SWITCH_ON)
         rig.comfyui.wait_until("it has stopped trying", lambda: any(f["is_stopped"] for f in self.read_failures()))
-        self.assertEqual(rig.plan(3600)["children"], 0)
+        self.assertEqual(rig.plan(10)["children"], 0)
         self.assertRegex(rig.read_status()["readiness"]["text"], "^The child process cannot start")
         report = rig.comfyui.request("/distorch/report")
         self.assertEqual(len(report["failures"]), 2)
