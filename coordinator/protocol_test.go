@@ -20,6 +20,7 @@ import (
 func TestNodeOfAnotherProtocolIsNamedAndGetsNoWork(t *testing.T) {
 	for version, fix := range map[uint32]string{
 		1:                    "upgrade distorch on attic to the release of the coordinator",
+		2:                    "upgrade distorch on attic to the release of the coordinator",
 		protocol.Version + 1: "upgrade distorch on the coordinator to the release of attic",
 	} {
 		entry := store.Entry[*pb.NodeRecord]{Value: &pb.NodeRecord{Id: "n", Name: "attic", Incarnation: "1", ProtocolMin: version, ProtocolMax: version}}
