@@ -135,7 +135,7 @@ func TestVerdictNamesAQueuesGainThatCostsOneImageTooMuch(t *testing.T) {
 		"all loaders but the text encoder's": {"rtx2080ti", "rtx2080"},
 		"all loaders":                        {"rtx2080ti", "rtx2070"},
 	} {
-		want := regexp.MustCompile(`moving ` + moved + ` makes a queue \d+ % faster, but one image \d+ % slower`)
+		want := regexp.MustCompile(`moving ` + moved + ` makes one image \d+ % slower, but a queue with your own loaders is \d+ % faster`)
 		c := compare(t, "flux2-klein-9b-fp8", household(t, "1gbps", pair...))
 		if t.Log(c.Text); !slices.Equal(c.Keep, workflow.Roles()) || !want.MatchString(c.Text) {
 			t.Errorf("%v: keep %v", pair, c.Keep)

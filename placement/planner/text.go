@@ -68,8 +68,8 @@ func (v *Verdict) describeChange(c Change) string {
 		return c.Text
 	}
 	before, after := v.Comparison.Distorch, c.Comparison.Distorch
-	return fmt.Sprintf("one %s is %s now (%s), and a queue is %s.", v.Request.noun(), workflow.CompareSpeed(before.ImageSeconds/after.ImageSeconds, true),
-		FormatDuration(after.ImageSeconds), workflow.CompareSpeed(before.QueueImageSeconds/after.QueueImageSeconds, false))
+	return fmt.Sprintf("one %s is %s now (%s), and %s is %s.", v.Request.noun(), workflow.CompareSpeed(before.ImageSeconds/after.ImageSeconds, true),
+		FormatDuration(after.ImageSeconds), c.Comparison.DescribeQueue(), workflow.CompareSpeed(before.QueueImageSeconds/after.QueueImageSeconds, false))
 }
 
 // ListNames joins up to four names, or three and the number of the others.

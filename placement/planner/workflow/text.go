@@ -44,12 +44,27 @@ func (c *Comparison) sentence(noun string, moved *Comparison) string {
 	case c.Alone == nil:
 		return fmt.Sprintf("ComfyUI alone cannot make this %s on %s, but it can with distorch.", noun, c.Node)
 	case c.isAllKept() && moved != nil && c.Alone.ImageSeconds >= minQueueOnlyGain*moved.Distorch.QueueImageSeconds:
-		return fmt.Sprintf("Against ComfyUI alone on %s, moving %s makes a queue %s, but one %s %s.", c.Node, moved.describeMoved(),
-			CompareSpeed(c.Alone.ImageSeconds/moved.Distorch.QueueImageSeconds, false), noun, CompareSpeed(c.Alone.ImageSeconds/moved.Distorch.ImageSeconds, false))
+		return fmt.Sprintf("Against ComfyUI alone on %s, moving %s makes one %s %s, but %s is %s.", c.Node, moved.describeMoved(),
+			noun, CompareSpeed(c.Alone.ImageSeconds/moved.Distorch.ImageSeconds, false),
+			moved.DescribeQueue(), CompareSpeed(c.Alone.ImageSeconds/moved.Distorch.QueueImageSeconds, false))
 	case c.isAllKept():
-		return fmt.Sprintf("Against ComfyUI alone on %s, distorch speeds up neither one %s nor a queue.", c.Node, noun)
+		return fmt.Sprintf("Against ComfyUI alone on %s, distorch's loaders speed up neither one %s nor a queue.", c.Node, noun)
 	}
-	return fmt.Sprintf("Against ComfyUI alone on %s, one %s is %s, and a queue is %s.", c.Node, noun, CompareSpeed(c.Speedup, false), CompareSpeed(c.QueueSpeedup, false))
+	return fmt.Sprintf("Against ComfyUI alone on %s, one %s is %s, and %s is %s.", c.Node, noun, CompareSpeed(c.Speedup, false), c.DescribeQueue(), CompareSpeed(c.QueueSpeedup, false))
+}
+
+// overlapsPrompts reports whether the queue's forecast gains by computing several prompts at once.
+func (c *Comparison) overlapsPrompts() bool {
+	return len(c.QueueDevices) > 1 && c.Distorch.ImageSeconds >= MinSpeedup*c.Distorch.QueueImageSeconds
+}
+
+// DescribeQueue names the queue that the forecast holds for. ComfyUI runs prompts with distorch's loaders one after
+// another, so only a workflow with its own loaders gains by overlapping them.
+func (c *Comparison) DescribeQueue() string {
+	if c.overlapsPrompts() {
+		return "a queue with your own loaders"
+	}
+	return "a queue"
 }
 
 // describeMoved names the loaders that move to the cluster. The diffusion model's must be one of them.
@@ -104,6 +119,9 @@ func (c *Comparison) Lines() (lines []string) {
 	if !c.isAllKept() {
 		onCluster := Layout{Parts: slices.DeleteFunc(slices.Clone(c.Distorch.Parts), func(l Location) bool { return slices.Contains(c.Keep, l.Role) })}
 		lines = append(lines, "parts: "+onCluster.describe(len(onCluster.Parts) == len(Roles())), "queue: one ComfyUI's prompts are sampled on "+listDevices(c.QueueDevices))
+	}
+	if c.overlapsPrompts() {
+		lines = append(lines, `queue: that needs "Use my other GPUs" with your own loaders, or the endpoint's replicas`)
 	}
 	if c.FileCopy != nil {
 		lines = append(lines, "copy: "+c.FileCopy.Text)

@@ -75,7 +75,7 @@ The --objective flag sets the goal. Some goals load several copies of the model
   latency     one model call; one pipeline
   pair        a step with CFG; two pipelines if that is faster
   batch=N     N images at once
-  throughput  a queue of images; as many pipelines as help
+  throughput  many requests at once; as many pipelines as help
   (default)   pair for models that use CFG, such as WAN and Qwen-Image; latency
               for FLUX.1 and for turbo, lightning or distilled files
 
@@ -103,7 +103,7 @@ func newDeploy(env *cmdutil.Env) *cobra.Command {
 		Example: `# Load FLUX.1 under the name flux, and wait until it is ready.
 distorch deploy flux --model flux1-dev --wait
 
-# Reserve memory for larger images, and optimise for a queue.
+# Reserve memory for larger images, and serve many requests at once.
 distorch deploy flux --model flux1-dev --workload 1536x1536 \
   --objective throughput
 
