@@ -14,7 +14,7 @@ import folder_paths
 
 from ..cluster import connection
 from ..cluster.endpoint import confirmed_line
-from ..comfy_internals.host import private_file
+from ..comfy_internals.host import migration, private_file
 
 FILE = "distorch-setup.json"
 GUEST_FILE = "distorch-guest.json"  # describes this ComfyUI to the guest children that its agent starts
@@ -27,7 +27,8 @@ RESULT_FILES = (
     "distorch-samplings.json",
     "distorch-remote-files.json",
     "distorch-offered-files.json",
-    "distorch-versions.json",
+    "distorch-model-digests.json",
+    *(former for _, former in migration.MERGED_FILES.values()),
     GUEST_FILE,
 )
 

@@ -42,5 +42,5 @@ def describe() -> str:
     stored = user_settings.read() or {}
     if stored.get(USE_OTHER_PCS) is not True:
         return ""
-    is_automatic = not stored.get(ROUTE) or stored[ROUTE] == NEW_SETUP_VALUES[ROUTE]
+    is_automatic = stored.get(ROUTE) == NEW_SETUP_VALUES[ROUTE]
     return f"{SWITCHED_ON} {ROUTE_IS_AUTOMATIC}" if is_automatic else SWITCHED_ON
