@@ -109,7 +109,7 @@ class Sidebar(case.Connected):
                 found = self.describe()["last_queue"]
             self.assertEqual(
                 (found["headline"], found["detail"]),
-                (f"8 prompts took 20 s{ratio}", f"a sampled 6 (75 %), b sampled 2 (25 %).{reason}"),
+                (f"8 prompts took 20 s{ratio}", f"This GPU sampled 6 (75 %), b sampled 2 (25 %).{reason}"),
             )
 
     def answer_plans(self, node):
