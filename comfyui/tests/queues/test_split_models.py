@@ -48,7 +48,7 @@ class SplitModels(Scene):
     def test_a_queue_stays_in_comfyui(self):
         for result in self.rig.run_queue([make_prompt(), make_prompt()]):
             self.assert_local(result)
-        self.assertEqual(self.rig.settle()["children"], 0)
+        self.assertEqual(self.rig.settle()["jobs"], 0)
 
     def test_this_pcs_offer_of_guests_follows_the_allowed_packs(self):
         def read_trusted(**settings):

@@ -283,6 +283,8 @@ class Rig:
         self.comfyui.request("/interrupt", {})
 
         def is_waiting():
+            for record in self.read_status()["records"]:
+                assert record["id"] != prompt_id, f"the prompt has not waited for its job: {record}"
             return any(event.get("text", "").startswith("Waiting for") for event in self.comfyui.read_events()[start:])
 
         self.comfyui.wait_until("the prompt waits for its job", is_waiting)

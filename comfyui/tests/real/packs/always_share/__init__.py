@@ -12,7 +12,7 @@ NODE_CLASS_MAPPINGS = {}
 
 
 def find_module(name):
-    return next(module for path, module in list(sys.modules.items()) if path.endswith(f".core.placement.{name}"))
+    return next(module for path, module in list(sys.modules.items()) if path.endswith(f".scheduler.placement.{name}"))
 
 
 @PromptServer.instance.routes.post("/always-share")
