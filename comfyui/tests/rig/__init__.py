@@ -277,6 +277,7 @@ class Rig:
 
     def begin_wait(self, prompt, steps, action=script.WAIT):
         """Is like begin_job, but ComfyUI also waits for the job's sampler. The held prompt is cancelled."""
+        self.comfyui.request("/probe/forget-speeds", {})
         self.hold(workflows.make_prompt())
         prompt_id, gate = self.begin_job(prompt, steps, action)
         start = len(self.comfyui.read_events())

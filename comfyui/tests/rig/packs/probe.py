@@ -236,6 +236,14 @@ def install(routes):
         replace(dispatcher.poller.survey, "_nodes_due", -math.inf)
         return web.json_response({})
 
+    @routes.post("/probe/forget-speeds")
+    async def forget_speeds(request):
+        """A job that overlaps ComfyUI's steps by chance gets their virtual time, and its GPU then seems slow."""
+        times = dispatcher.query(lambda state: state.forecast.times)
+        with dispatcher._lock:
+            times.forget(lambda key: bool(key.gpu))
+        return web.json_response({})
+
     @routes.post("/probe/break")
     async def break_method(request):
         """Makes the core fail at the next event of a type."""
