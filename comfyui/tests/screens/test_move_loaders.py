@@ -296,7 +296,8 @@ class GeneratedText(unittest.TestCase):
 
 class OtherPacks(unittest.TestCase):
     def test_the_table_names_inputs_of_the_pack(self):
-        table = json.loads((pathlib.Path(nodes.__file__).parents[1] / "web" / "loaders.json").read_text(encoding="utf-8"))
+        file = pathlib.Path(nodes.__file__).parents[1] / "web" / "loaders.json"
+        table = json.loads(file.read_text(encoding="utf-8"))
         for name, loader in table["loaders"].items():
             with self.subTest(name), mock.patch.object(endpoint_state.cluster, "listing", return_value=Listing()):
                 self.assertLessEqual(set(loader["files"]), set(loader["widgets"]))

@@ -59,8 +59,8 @@ func launchFake(t *testing.T, behaviour string, cfg ComfyUIConfig) (c *ComfyUI, 
 
 func TestComfyUIStartsAndStops(t *testing.T) {
 	for want, cfg := range map[string]ComfyUIConfig{
-		"-B main.py --cpu --offline --port PORT": {Checkout: "."},
-		"-B " + filepath.Join("checkout", "main.py") + " --cpu --offline --port PORT --base-directory base --cache-none": {
+		"-B main.py --offline --port PORT --cpu": {Checkout: "."},
+		"-B " + filepath.Join("checkout", "main.py") + " --offline --port PORT --cpu --base-directory base --cache-none": {
 			Checkout: "checkout", Base: "base", Flags: []string{"--cache-none"},
 		},
 	} {
