@@ -21,7 +21,7 @@ import (
 const parallelResults = 16
 
 // addBatchDigests adds the digests that 0.2.0-beta.2 did not store to each batch's results and header. The header
-// comes last, because its digest marks an ended batch as converted.
+// comes last, because its digest means that an unreadable result no longer stops the migration.
 func (q Queue) addBatchDigests(ctx context.Context) error {
 	all, err := q.list(ctx, "batches/")
 	if err != nil {
@@ -30,16 +30,14 @@ func (q Queue) addBatchDigests(ctx context.Context) error {
 	for key, value := range all {
 		var header struct {
 			Digest      string `json:"definition_sha256"`
-			Ended       string `json:"ended"`
 			IsTombstone bool   `json:"tombstone"`
 		}
 		if strings.Contains(key, ".") || json.Unmarshal(value, &header, lenient()) != nil || header.IsTombstone { // A dot marks outcomes.
 			continue
 		}
-		switch {
-		case header.Digest == "":
+		if header.Digest == "" {
 			err = q.convertBatch(ctx, key, value)
-		case header.Ended == "": // An older dispatcher may have added results without rewriting the header.
+		} else { // An older dispatcher may have added results without rewriting the header, even if the batch has ended since.
 			err = q.addResultDigests(ctx, key, func(err error) error { return keepOutage(ctx, err) })
 		}
 		if err != nil {

@@ -109,7 +109,7 @@ func oldQueue() (old, converted map[string]string) {
 		"blob batches/old/2.done":       result[:30],
 		"blob batches/old/3.done":       strings.Replace(sealed("batches/old/3.done", result), "sha256", "sha257", 1),
 		"blob batches/old/4.done":       sealed("batches/old/4.done", result),
-		"batches/mixed":                 `{"id":"mixed","definition_sha256":"00"}`,
+		"batches/mixed":                 `{"id":"mixed","definition_sha256":"00","ended":"2026-05-01T00:00:00Z"}`,
 		"blob batches/mixed/0.done":     result,
 		"batches/lost":                  `{"id":"lost"}`,
 		"blob user/comfy.settings.json": `{"z": NaN, "distorch.connection": "SECRET", "a": "\u00e9"}`,
