@@ -14,6 +14,7 @@ Objects and steps are lines of JSON. So the page neither rounds their numbers no
 
 A word stays only if the core's source has it, or if it names a GPU, a node or a node's class. Other words get aliases,
 which keep equal texts equal. Free text gets one alias as a whole, and the report has its redacted form elsewhere.
+A digest is replaced by its rank, because it would confirm a guess of a prompt or a file name, and may be a secret.
 """
 
 from __future__ import annotations
@@ -24,13 +25,14 @@ import json
 import pathlib
 import re
 import string
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from ..executor.driver import snapshots
 from ..executor.driver.event_log import Segment
 from ..executor.driver.snapshots import Copy, Later, Shape, Shared
 from ..prompts import graph
+from ..prompts.plan import Plan
 from ..scheduler.gpus import Household
 from ..scheduler.placement.origins import DIGEST_CHARACTERS
 from ..scheduler.timing.estimates import TOGETHER
@@ -73,9 +75,24 @@ class _Aliases:
         self._numbers: dict[str, int] = {}  # By the private word or text.
         self._results: dict[str, str] = {}
         self._digests: dict[str, str] = {}  # See follow_digests.
+        self._ranks: dict[str, str] = {}  # By digest.
 
     def publish(self, *texts: str) -> None:
         self._public.update(token for token in TOKEN.findall(" ".join(texts)) if WORD.fullmatch(token))
+
+    def rank_digests(self, texts: Iterable[str]) -> None:
+        """The core sorts digests, and compares their beginnings. The replacements keep both relations."""
+        digests = sorted({word for text in texts for word in TOKEN.findall(text) if DIGEST.fullmatch(word)})
+        beginnings: dict[str, int] = {}
+        for rank, digest in enumerate(digests):
+            number = beginnings.setdefault(digest[:DIGEST_CHARACTERS], len(beginnings))
+            self._ranks[digest] = f"{number:0{DIGEST_CHARACTERS}x}{rank:048x}"[: len(digest)]
+
+    def follow_plan(self, plan: Plan) -> None:
+        """The core names a workflow by the digest of its files, which it computes again in a replay."""
+        old = graph.digest(sorted(plan.files))
+        new = graph.digest(sorted(map(self.replace, plan.files)))
+        self._digests[old[:DIGEST_CHARACTERS]] = new[:DIGEST_CHARACTERS]
 
     def follow_digests(self, household: Household) -> None:
         """The core identifies all GPUs together by digests of their UUIDs, which it computes again in a replay."""
@@ -105,7 +122,7 @@ class _Aliases:
         return word in self._public or word.isdigit() and len(word) <= MAX_DIGITS
 
     def _replace_word(self, word: str) -> str:
-        return word if self._is_public(word) or DIGEST.fullmatch(word) else self._make_alias(word)
+        return word if self._is_public(word) else self._ranks.get(word) or self._make_alias(word)
 
     def _number(self, text: str) -> int:
         return self._numbers.setdefault(text, len(self._numbers))
@@ -124,10 +141,14 @@ class _Writer:
         self._by_content: dict[str, Any] = {}
         self._opaque: dict[int, int] = {}  # An opaque value's hash may be its address.
         self._households: list[Household] = []
+        self._plans: list[Plan] = []
 
     def write(self, segment: Segment) -> dict[str, Any]:
         state = self._flatten(segment.state)
         events = [self._flatten(step.event) for step in segment.steps]
+        self._aliases.rank_digests(set(_list_texts([self._objects, events])))
+        for plan in self._plans:
+            self._aliases.follow_plan(plan)
         for household in self._households:
             self._aliases.follow_digests(household)
         steps = [
@@ -193,6 +214,8 @@ class _Writer:
             self._aliases.publish(*value.nodes)
             for gpu in value.gpus:
                 self._aliases.publish(gpu.name, gpu.device, gpu.model, *gpu.identity)
+        elif isinstance(value, Plan):
+            self._plans.append(value)
         elif snapshots.is_node(value):
             self._aliases.publish(value["class_type"], *value["inputs"])
         elif isinstance(value, dict):
@@ -202,6 +225,14 @@ class _Writer:
         if isinstance(flat, list):
             return list(map(self._hide, flat))
         return self._aliases.replace(flat) if isinstance(flat, str) else flat
+
+
+def _list_texts(flat: Any) -> Iterator[str]:
+    if isinstance(flat, str):
+        yield flat
+    elif isinstance(flat, list):
+        for part in flat:
+            yield from _list_texts(part)
 
 
 def _make_line(value: Any) -> str:

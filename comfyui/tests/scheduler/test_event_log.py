@@ -121,12 +121,16 @@ class Log(unittest.TestCase):
         failure = Failure("job", "cannot encode a zebra", f"KeyError: {'5f' * 32}")
         self.log.step(1.0, events.JobEnded(1, failure))
         self.log.step(1.0, events.ChildExited(1, 1, ("zebra", r"C:\Users\marmot", "/home/marmot", "10.20.30.40:80")))
+        self.log.step(1.0, events.ChildExited(2, 1, (f"token={'6e' * 32}", f"key {'7d' * 8}")))
+        plan = plan_of(unchanged(text=text, model=model))
         self.tick(1)  # The state has them too.
         segments = save(self.log)
         text = json.dumps(segments)
         animals = "zebra moon okapi walrus giraffe lemur ocelot tapir marmot ibex yak".split()
         for private in (*animals, "0123456789abcdef", "5f5f", "8f3a6c1e", "123456789012", "10.20.30", "Users"):
             self.assertNotIn(private, text)
+        for digest in ("6e6e", "7d7d", *plan.digests.values(), *plan.files):
+            self.assertNotIn(digest[:16], text)
         for public in ("attic", "RTX 4090", "CLIPTextEncode"):
             self.assertIn(public, text)
         # The times of all GPUs together stay valid, although the UUIDs are hidden.
