@@ -132,7 +132,7 @@ func TestFoundByTheNodePackInPyTorchEnv(t *testing.T) {
 			t.Error(err)
 		}
 	}()
-	const search = `import sys; sys.path.insert(0, "../../comfyui"); sys.dont_write_bytecode = True
+	const search = `import sys; sys.path.insert(0, "../../comfyui/cluster"); sys.dont_write_bytecode = True
 import discovery
 for port in (0, 5353):
     for _ in range(20):
