@@ -215,11 +215,12 @@ class CheckTurn(Turn):
         rendering = self._active = Rendering(found, place)
         self._dispatcher.post(events.TurnPlaced(None, place, is_delegated=True))
         self._dispatcher.effects.await_freed_gpus()
-        revisions = loaders.read_revisions(prompt)
-        files.check_copies(prompt)
-        images, times = rendering.complete(
-            prompt, self._make_call, functools.partial(self._find_input, own, found.nodes)
-        )
+        with endpoint_state.waiter.watching(self._dispatcher.explain_gpu_loss):
+            revisions = loaders.read_revisions(prompt)
+            files.check_copies(prompt)
+            images, times = rendering.complete(
+                prompt, self._make_call, functools.partial(self._find_input, own, found.nodes)
+            )
         models = {name: revisions[node] for node, name in names.items()}
         return _Rendered(images, times, models, rendering.list_sampling_pcs(), _list_notes(rendering))
 

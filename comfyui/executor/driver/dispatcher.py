@@ -152,6 +152,10 @@ class Dispatcher:
             self._scheduler.state.now = self.clock()
             return read(self._scheduler.state)
 
+    def explain_gpu_loss(self) -> str:
+        """Returns a clause if the only GPU of the running prompt's split model is lost, excluded or stalled, or ""."""
+        return self.query(lambda state: state.running.gpu_loss if state.running else "")
+
     def wait_until(self, condition: Callable[[State], bool]) -> None:
         """Tests a condition after each event. It has the limits of a query."""
         with self._lock:

@@ -61,7 +61,7 @@ class SplitModel(Way):
     async def run_node(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
         with contextlib.ExitStack() as stack:
             if node in self.substitution.moved:
-                stack.enter_context(endpoint_state.waiter.watching(self._explain_gpu_loss))
+                stack.enter_context(endpoint_state.waiter.watching(self._dispatcher.explain_gpu_loss))
                 if self._may_return and not self._running.first_run.find_unrepeatable_builder():
                     stack.enter_context(endpoint_state.waiter.disabled())
             self._check(node)
@@ -69,9 +69,6 @@ class SplitModel(Way):
 
     def _check(self, node: str) -> None:
         """Raises an error if the cluster must not compute a node."""
-
-    def _explain_gpu_loss(self) -> str:
-        return self._dispatcher.query(lambda state: state.running.gpu_loss if state.running else "")
 
     def describe_sampling(self, sampler: str) -> events.SamplingEnded:
         placement = self._placement
