@@ -16,7 +16,7 @@
 //
 // # Cost model
 //
-// docs/design/cost-model.md has the basics. A stage costs the time to compute its blocks, to dequantise their
+// docs/design/placement.md has the basics. A stage costs the time to compute its blocks, to dequantise their
 // weights, and to stream the offloaded weights that computing does not hide. The first stage adds the head and
 // the last adds the tail. A link between nodes p and q costs max(a_p, a_q), where a node's hop time a is
 // boundary bytes / link rate + latency. The endpoint's hops count towards the first and last node.
@@ -49,7 +49,7 @@
 //
 // # Symbols
 //
-// This section and those below it complete docs/design/cost-model.md. The tests compare the solver with an
+// This section and those below it complete docs/design/placement.md. The tests compare the solver with an
 // independent implementation of both texts. Units are seconds, bytes and FLOPs. a/b is a real division, and
 // ceil(a/b) rounds up to whole bytes. Capitalised names are fields of this package's types. A stage holds x blocks
 // of run 1 and y blocks of run 2.

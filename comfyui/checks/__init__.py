@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Compares the results of other PCs with ComfyUI's own. docs/design/automatic-check.md describes the automatic check.
+"""Compares the results of other PCs with ComfyUI's own. docs/design/checks.md describes the automatic check.
 
 lookahead has a worker repeat one of ComfyUI's prompts, and automatic judges the results.
 verdict and model_changes decide what a difference means. store owns the outcomes, and status shows them.

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Derives how far two correct results of one model can be apart. docs/design/videos.md explains the formula."""
+"""Derives how far two correct results of one model can be apart. docs/design/checks.md explains the formula."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Runs ComfyUI's prompts with the help of idle GPUs. docs/design/sampling-ahead.md describes the behaviour.
+"""Runs ComfyUI's prompts with the help of idle GPUs. docs/design/prompts.md describes the behaviour.
 
 A worker on each idle GPU runs a queued prompt with ComfyUI's own code, and ComfyUI keeps the outputs of its costly
 nodes. At the prompt's turn, ComfyUI takes each of them only if its own inputs are the same. A worker that has computed

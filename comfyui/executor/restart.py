@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The data that a prompt's second run needs from its first one. See docs/design/retries.md.
+"""The data that a prompt's second run needs from its first one. See docs/design/failures.md.
 
 ComfyUI's cache alone cannot supply the finished nodes. It may evict them, their keys may depend on the route's loaders,
 and --force-output-rerun ignores it. So the second run gets their results here, at the moment when they would run.

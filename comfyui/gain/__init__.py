@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Measures prompts and queues, and compares them with ComfyUI alone. docs/design/measured-gain.md has the rules.
+"""Measures prompts and queues, and compares them with ComfyUI alone. docs/design/routes.md has the rules.
 
 A baseline is the shortest time that a node has taken with ComfyUI's own models. keys identifies equal work, baselines
 stores the times, steps times the steps of one node, timing measures one prompt, queues adds prompts up, and wording

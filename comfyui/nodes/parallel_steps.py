@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The nodes of the step-parallel sampler. See docs/design/parallel-steps.md."""
+"""The nodes of the step-parallel sampler. See docs/design/parallelism.md."""
 
 from __future__ import annotations
 

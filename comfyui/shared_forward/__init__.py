@@ -1,4 +1,4 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Divides the steps of one sampling between ComfyUI and a worker. docs/design/shared-steps.md describes it."""
+"""Divides the steps of one sampling between ComfyUI and a worker. docs/design/routes.md describes it."""

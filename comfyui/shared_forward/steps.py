@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The parts of a shared step that ComfyUI and a child have in common. docs/design/shared-steps.md has the rules."""
+"""The parts of a shared step that ComfyUI and a child have in common. docs/design/routes.md has the rules."""
 
 from __future__ import annotations
 

@@ -9,8 +9,8 @@ import (
 	"github.com/distorch/distorch/internal/event"
 )
 
-// A client has one deployment of a file for each choice of GPUs, such as one for the whole cluster and one for each
-// GPU's jobs. These are duplicates. They stay loaded together on different devices. On a common device, the claimed
+// A client has one deployment of a file for each choice of GPUs, such as one for the whole cluster and one for a
+// single GPU. These are duplicates. They stay loaded together on different devices. On a common device, the claimed
 // one replaces the idle one, whose weights would otherwise stay there or move to RAM.
 
 // isDuplicate reports whether an entry belongs to the client of a spec, and has its weights under other excludes.

@@ -205,7 +205,7 @@ func attentions() (words []string) {
 }
 
 func kernelTable() *table {
-	return &table{name: "kernels", about: "Rates of [fused kernels](../design/kernels.md) in bf16 and f16.", fields: []field{
+	return &table{name: "kernels", about: "Rates of [fused kernels](../design/engines.md#fused-kernels) in bf16 and f16.", fields: []field{
 		{key: string(kernels.Int8), kind: compute, about: "int8 layers"},
 		{key: string(kernels.FP8), kind: compute, about: "fp8 layers"},
 		{key: string(kernels.MXFP8), kind: compute, about: "mxfp8 layers"},

@@ -89,7 +89,7 @@ func TestNoPairOfGPUsLoses(t *testing.T) {
 		counts[fmt.Sprint("keep ", c.Keep)]++
 		if share < 0.9 {
 			counts["queue below 0.9"]++
-			// docs/design/forecasts.md explains both exceptions.
+			// docs/design/placement.md explains both exceptions.
 			perStep := c.Alone.ImageSeconds / float64(question(t, model, cluster.Cluster{}).Usual.Steps)
 			if isException := perStep < 0.21 || model == "flux2-klein-9b-fp8" && pair[0] == "rtx2080ti"; !isException {
 				r.Errorf("a queue has %.2f of both speeds, although an image takes %.2f s per step", share, perStep)

@@ -3,7 +3,7 @@
 
 // Package native is the CPU engine, written in Go and assembly. Its numerics class is native/1:
 // the output is bit-identical for every instruction set and any number of threads. The sections below
-// and docs/design/numerics.md specify its arithmetic. A change to any rule creates a new class.
+// and docs/design/engines.md specify its arithmetic. A change to any rule creates a new class.
 //
 // The agent, the verify command and the benchmarks import this package. It must not import the
 // wire types, the store, the transport or placement. A Session owns its worker goroutines, its

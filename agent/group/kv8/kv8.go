@@ -2,7 +2,7 @@
 // SPDX-License-Identifier: Apache-2.0
 
 // Package kv8 quantises attention keys and values to int8 and back, for sequence parallelism. Each
-// head of a row has one bf16 scale and one code per element. docs/design/numerics.md has the rule.
+// head of a row has one bf16 scale and one code per element. docs/design/engines.md has the rule.
 //
 // agent/group imports this package, which must not import it. The result is bit-identical on every
 // CPU.

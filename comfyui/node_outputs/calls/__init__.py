@@ -3,5 +3,5 @@
 
 """Gives a key to a call of a model, by which ComfyUI and a child find out that they make the same call.
 
-Both processes compute the key from their own values. docs/design/shared-steps.md describes what it covers.
+Both processes compute the key from their own values. docs/design/node-outputs.md describes what it covers.
 """

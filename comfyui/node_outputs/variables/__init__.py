@@ -3,5 +3,5 @@
 
 """Treats the variables that a node's code uses as further inputs and outputs of that node.
 
-A child observes them with watch.py, and ComfyUI compares them with usage.py. docs/design/node-state.md has the rules.
+A child observes them with watch.py, and ComfyUI compares them with usage.py. docs/design/node-outputs.md has the rules.
 """

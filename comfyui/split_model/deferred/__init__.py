@@ -16,5 +16,5 @@ A tile's answer is used only if the real call has the same arguments as the rehe
 remaining tiles run in sequence. Models are recorded in ComfyUI's order, so a VAE that draws noise gets the same noise.
 The first plan is made for the largest tile, so edge tiles need no new plan.
 
-See docs/design/tiles-and-windows.md.
+See docs/design/parallelism.md.
 """

@@ -3,7 +3,7 @@
 
 """The built-in check. It compares the layers of a tiny encoder, model and decoder on a GPU with float64 on the CPU.
 
-docs/design/automatic-check.md explains the limits. The layers call PyTorch's operators directly, because a pack may
+docs/design/checks.md explains the limits. The layers call PyTorch's operators directly, because a pack may
 have replaced a function such as torch.nn.functional.conv2d with another formula.
 """
 

@@ -3,7 +3,7 @@
 
 """Makes a worker's repeat of a prompt, and compares it with ComfyUI's own results.
 
-docs/design/automatic-check.md explains the limits.
+docs/design/checks.md explains the limits.
 """
 
 from __future__ import annotations

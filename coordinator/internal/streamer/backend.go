@@ -6,7 +6,7 @@
 // The caches of the model and of the decoder stay on agents. The package logs the inputs of recent commits,
 // and replays them when a cache is lost or moves. It reaches the cluster only through a [Backend].
 //
-// The coordinator and the packages streams and streamhost import it. docs/design/streaming.md has the design.
+// The coordinator and the packages streams and streamhost import it. docs/design/parallelism.md has the design.
 package streamer
 
 import (

@@ -15,7 +15,7 @@ import (
 )
 
 // ISA is one instruction set; a larger value is a faster one. Every set gives
-// the same bits (docs/design/numerics.md).
+// the same bits (docs/design/engines.md).
 type ISA uint8
 
 // The instruction sets, slowest first.

@@ -2,7 +2,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """The built-in check of a GPU. It compares a few layers with float64 on the CPU, whenever a session opens.
 
-The limits are those of the node pack's children, which docs/design/automatic-check.md explains.
+The limits are those of the node pack's children, which docs/design/checks.md explains.
 """
 
 from __future__ import annotations

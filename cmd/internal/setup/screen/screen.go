@@ -9,7 +9,7 @@ package screen
 // State names a screen. Renderers expose it as data-setup-state.
 type State string
 
-// The states. docs/design/setup-manager.md describes each one.
+// The states. docs/design/cluster.md describes each one.
 const (
 	New        State = "new"
 	Starting   State = "starting"
