@@ -77,7 +77,7 @@ def blocks(s: dict) -> str:
 
 
 def draw(report: dict, forwards: int = 1) -> torch.Tensor:
-    """IMAGE [1, height, 1200, 3], 0 to 1, of a report as docs/plan-json.md describes it,
+    """IMAGE [1, height, 1200, 3], 0 to 1, of a report as docs/reference/plan-json.md describes it,
     with so many forwards in flight.
     """
     rows, end = timeline(report, forwards)

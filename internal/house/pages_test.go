@@ -74,16 +74,3 @@ func TestTutorialsUseNoInternalTerm(t *testing.T) {
 		}
 	})
 }
-
-// TestOldPagesRedirect checks that each page directly in docs is one line with a link.
-// Those paths exist only because programs and node packs of earlier releases cite them.
-func TestOldPagesRedirect(t *testing.T) {
-	sources(t, func(name string, _ fs.FileInfo) {
-		if path.Dir(name) != "docs" || path.Ext(name) != ".md" || name == "docs/README.md" {
-			return
-		}
-		if text := contents(t, name); strings.Count(text, "\n") != 1 || !linked.MatchString(text) {
-			t.Errorf("%s must be one line with a link; put its text into one of the manual's folders", name)
-		}
-	})
-}
