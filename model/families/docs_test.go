@@ -17,12 +17,12 @@ import (
 	"github.com/distorch/distorch/model/graph"
 )
 
-var update = flag.Bool("update", false, "rewrite the table of families in docs/reference/model-families.md")
+var update = flag.Bool("update", false, "rewrite the table of families in docs/reference/models.md")
 
-// TestFamiliesAreDocumented: docs/reference/model-families.md has every family, with what its
+// TestFamiliesAreDocumented: docs/reference/models.md has every family, with what its
 // published models take.
 func TestFamiliesAreDocumented(t *testing.T) {
-	const page, begin, end = "../../docs/reference/model-families.md", "<!-- families: go test ./model/families -run TestFamiliesAreDocumented -update -->\n", "<!-- end of families -->\n"
+	const page, begin, end = "../../docs/reference/models.md", "<!-- families: go test ./model/families -run TestFamiliesAreDocumented -update -->\n", "<!-- end of families -->\n"
 	text, err := os.ReadFile(page)
 	if err != nil {
 		t.Fatal(err)
