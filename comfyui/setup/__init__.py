@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Sets up a PC from the sidebar tab. docs/guides/comfyui.md describes the behaviour.
+"""Sets up a PC from the sidebar tab. docs/reference/setup.md describes the behaviour.
 
 The setup manager, `distorch setup --pipe`, makes the decisions and describes its state as a screen. program installs
 it, pipe talks to one of its processes, and supervisor owns the state. screens has the screens for the time without a
