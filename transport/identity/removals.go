@@ -11,8 +11,8 @@ import (
 	"fmt"
 )
 
-// removalsFile holds the removal records with their proofs. refusedFile has the ids alone, in the
-// form that earlier versions read.
+// removalsFile holds the removal records with their proofs, from which a node restores the removals that the
+// cluster's state has lost.
 const removalsFile = "removals.pb"
 
 // RemovalKey returns the key that authenticates removal records. It is derived from the CA's

@@ -17,7 +17,8 @@ import (
 	"google.golang.org/grpc/credentials"
 )
 
-// refusedFile stores the revocation list for the next start, when etcd may not be available yet.
+// refusedFile stores the revocation list for the next start, when etcd may not be available yet. removalsFile
+// cannot replace it: a damaged removalsFile is ignored, and the oldest data directories have none.
 const refusedFile = "removed.json"
 
 // ErrRemoved is wrapped by the error of every connection to or from a removed member.

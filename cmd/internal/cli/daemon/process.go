@@ -34,7 +34,7 @@ import (
 const (
 	componentCoordinator = "coordinator"
 	componentAgent       = "agent"
-	componentEtcd        = "etcd" // locked by coordinators of earlier versions
+	componentEtcd        = "etcd" // The embedded etcd locks it, also during a backup. It keeps a restore or a removal away from an open database.
 )
 
 func addHealthFlag(flags *pflag.FlagSet) {
