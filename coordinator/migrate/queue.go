@@ -10,6 +10,7 @@ import (
 	"encoding/json/v2"
 	"errors"
 	"fmt"
+	"log/slog"
 	"strings"
 
 	"github.com/distorch/distorch/coordinator/farm/blobcheck"
@@ -30,11 +31,22 @@ type Queue struct {
 	Records records.Store
 	Blobs   blobstore.Store
 	Release string
+	Log     *slog.Logger // may be nil
 }
 
 // Migrate converts the queue. Without isClusterCurrent, a coordinator of an older release may dispatch later and
 // write old forms again. The version then stays, so that the next term repeats the conversion.
+//
+// An inaccessible blob of a batch is no error, because the rest of the queue must start. The migration then stays
+// unfinished, so that a later term converts that blob. Without its digest, it would count as damaged for ever.
 func (q Queue) Migrate(ctx context.Context, isClusterCurrent bool) error {
+	if err := q.migrate(ctx, isClusterCurrent); !errors.Is(err, errPostponed) {
+		return err
+	}
+	return nil
+}
+
+func (q Queue) migrate(ctx context.Context, isClusterCurrent bool) error {
 	place := storageversion.Place{
 		Name: "the queue of the ComfyUI API (its record " + queueVersionKey + " in etcd)",
 		Load: func(ctx context.Context) ([]byte, error) {
@@ -57,7 +69,7 @@ func (q Queue) Migrate(ctx context.Context, isClusterCurrent bool) error {
 }
 
 func (q Queue) convert(ctx context.Context) error {
-	for _, step := range []storageversion.Step{q.moveOutputs, q.addBatchDigests, q.eraseConnection} {
+	for _, step := range []storageversion.Step{q.moveOutputs, q.eraseConnection, q.addBatchDigests} { // Only the last one may return errPostponed.
 		if err := step(ctx); err != nil {
 			return err
 		}
@@ -145,12 +157,4 @@ func keepOutage(ctx context.Context, err error) error {
 		return err
 	}
 	return nil
-}
-
-// ignoreMissing returns err unless it means that a blob does not exist.
-func ignoreMissing(err error) error {
-	if errors.Is(err, blobstore.ErrNotFound) {
-		return nil
-	}
-	return err
 }

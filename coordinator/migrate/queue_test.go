@@ -9,6 +9,8 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
+	"log/slog"
 	"maps"
 	"strings"
 	"sync/atomic"
@@ -145,6 +147,68 @@ func TestQueueSurvivesAFailureOfEachWrite(t *testing.T) {
 		disk.allowed.Store(writes)
 		must(t, q.Migrate(t.Context(), true))
 		requireContents(t, fmt.Sprintf("stopped after %d writes and started again", limit), q, want)
+	}
+}
+
+// faultyBlobs fails each read of one blob, or each write if isWrite is set.
+type faultyBlobs struct {
+	blobstore.Store
+	key     string
+	isWrite bool
+	err     error
+}
+
+func (b faultyBlobs) Get(ctx context.Context, key string) (io.ReadSeekCloser, error) {
+	if key == b.key && !b.isWrite {
+		return nil, b.err
+	}
+	return b.Store.Get(ctx, key)
+}
+
+func (b faultyBlobs) Put(ctx context.Context, key string, r io.Reader, size int64) error {
+	if key == b.key && b.isWrite {
+		return b.err
+	}
+	return b.Store.Put(ctx, key, r, size)
+}
+
+func TestQueueStartsWithAnInaccessibleBlobAndConvertsItLater(t *testing.T) {
+	for name, c := range map[string]struct {
+		blobs     faultyBlobs
+		unchanged string
+	}{
+		"unreadable result":     {faultyBlobs{key: "batches/old/0.done", err: syscall.EIO}, "blob batches/old/0.done"},
+		"read-only result":      {faultyBlobs{key: "batches/old/0.done", isWrite: true, err: fs.ErrPermission}, "blob batches/old/0.done"},
+		"unreadable definition": {faultyBlobs{key: "batches/old/definition", err: fs.ErrPermission}, "batches/old"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			old, converted := oldQueue()
+			q, _ := newQueue(t, old)
+			var log strings.Builder
+			c.blobs.Store = q.Blobs
+			faulty := Queue{Records: q.Records, Blobs: c.blobs, Log: slog.New(slog.NewTextHandler(&log, nil))}
+			must(t, faulty.Migrate(t.Context(), true))
+			if strings.Count(log.String(), "\n") != 1 || !strings.Contains(log.String(), "batch=old") {
+				t.Errorf("the log is %q", log.String())
+			}
+			want := maps.Clone(converted)
+			want[c.unchanged] = old[c.unchanged]
+			want[queueVersionKey] = string(storageversion.Record{Version: storageversion.Current, IsMigrating: true}.Encode())
+			requireContents(t, "with the fault", q, want)
+
+			must(t, q.Migrate(t.Context(), true))
+			converted[queueVersionKey] = currentVersion()
+			requireContents(t, "after the repair", q, converted)
+		})
+	}
+}
+
+func TestQueueWaitsForAnUnreachableBlobStore(t *testing.T) {
+	old, _ := oldQueue()
+	q, _ := newQueue(t, old)
+	q.Blobs = faultyBlobs{Store: q.Blobs, key: "batches/old/0.done", err: blobstore.ErrUnreachable}
+	if err := q.Migrate(t.Context(), true); !errors.Is(err, blobstore.ErrUnreachable) {
+		t.Errorf("the migration returns %v", err)
 	}
 }
 

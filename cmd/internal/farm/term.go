@@ -75,7 +75,7 @@ func (f *Farm) migrateQueue(ctx context.Context, stored records.Store) error {
 	if err != nil {
 		return err
 	}
-	return migrate.Queue{Records: stored, Blobs: f.blobs, Release: cluster.Release}.Migrate(ctx, cluster.IsCurrent())
+	return migrate.Queue{Records: stored, Blobs: f.blobs, Release: cluster.Release, Log: f.cfg.Log}.Migrate(ctx, cluster.IsCurrent())
 }
 
 const (

@@ -65,6 +65,9 @@ func (s *Store) Definition(ctx context.Context, id string) ([]byte, error) {
 		return nil, fmt.Errorf("the record of batch %s is missing or %w", id, ErrDamaged)
 	}
 	definition, err := blobstore.GetBytes(ctx, s.blobs, definitionKey(id))
+	if err == nil && h.DefinitionDigest == "" { // The migration could not read it.
+		return nil, fmt.Errorf("%s in %s is not migrated yet; restart the coordinator", definitionKey(id), s.blobs)
+	}
 	if err == nil && digestOf(definition) != h.DefinitionDigest {
 		return nil, fmt.Errorf("%s in %s is %w", definitionKey(id), s.blobs, ErrDamaged)
 	}
