@@ -215,7 +215,7 @@ func (l *loaderRun) stepSeconds(p *Plan) float64 {
 	if len(p.Replicas) == 0 {
 		return p.Forecast.Step
 	}
-	return workflow.QueueSeconds(pipelineSeconds(p), 0, l.forwards, 0)
+	return workflow.QueueSeconds(pipelineSeconds(p), l.forwards)
 }
 
 // pipelineSeconds returns the seconds per forward of each pipeline and replica of a plan.
@@ -233,7 +233,8 @@ func pipelineSeconds(p *Plan) (seconds []float64) {
 	return seconds
 }
 
-// checkCell compares the gains of one image and of a queue with the plans for their demands.
+// checkCell compares the gain of one image with its plan, and both gains with the live verdict. Workers compute a
+// queue, so it has no plan.
 func (l *loaderRun) checkCell(cell string) {
 	image, queue := 1.0, 1.0
 	if _, err := fmt.Sscanf(cell, "%fx / %fx", &image, &queue); err != nil && cell != "no gain" {
@@ -242,22 +243,8 @@ func (l *loaderRun) checkCell(cell string) {
 	perImage := l.steps * l.forwards
 	single := l.claim(Demand{Ready: l.forwards, Expected: perImage})
 	l.checkGain("one image", image, l.imageGain(float64(l.steps)*l.stepSeconds(single)), single)
-
-	isPairInGroup := len(l.entry) > 1 && single.IsGrouped()
-	const prompts = 200
-	queued := l.claim(Demand{Ready: prompts, Expected: prompts * perImage, AnyClass: true})
-	var jobs []float64
-	for _, seconds := range pipelineSeconds(queued) {
-		jobs = append(jobs, float64(perImage)*seconds)
-	}
-	if isPairInGroup && !queued.IsGrouped() {
-		l.otherSeconds -= l.verdict.Distorch.LoadSeconds // those of the group, which swaps the pair
-	}
-	queueSeconds := workflow.QueueSeconds(jobs, l.otherSeconds, prompts, 0)
-	l.checkGain("a queue", queue, prompts*l.verdict.Alone.ImageSeconds/queueSeconds, queued)
-
 	l.checkGain("one image in the tab", image, l.verdict.Speedup, single)
-	l.checkGain("a queue in the tab", queue, l.verdict.QueueSpeedup, queued)
+	l.checkGain("a queue in the tab", queue, l.verdict.QueueSpeedup, single)
 }
 
 // checkOption compares the gain of an option that changes the output with the plan that the option gets.
@@ -283,8 +270,8 @@ func (l *loaderRun) checkOption(cell string) {
 	d := Demand{Ready: 2 * l.forwards, Expected: images * l.steps * l.forwards}
 	l.claim(d)
 	p := l.claim(d)
-	one := workflow.QueueSeconds(pipelineSeconds(p), 0, l.forwards, 0)
-	two := workflow.QueueSeconds(pipelineSeconds(p), 0, 2*l.forwards, 0)
+	one := workflow.QueueSeconds(pipelineSeconds(p), l.forwards)
+	two := workflow.QueueSeconds(pipelineSeconds(p), 2*l.forwards)
 	l.checkGain(cell, gain, l.imageGain(planner.ParallelStepsSeconds(l.steps, one, two)), p)
 }
 

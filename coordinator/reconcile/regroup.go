@@ -10,6 +10,10 @@ import (
 	"github.com/distorch/distorch/placement/planner/workflow"
 )
 
+// minRegroupGain is the fraction by which replicas must be faster than a group of the same devices, or the reverse,
+// before the coordinator changes between them. Forecasts vary by less.
+const minRegroupGain = 0.1
+
 // IsGrouped reports whether each run of a plan needs several devices or nodes. They may compute one stage
 // together, hold the stages of one pipeline, or compute one guidance branch each.
 func (p *Plan) IsGrouped() bool {
@@ -59,14 +63,14 @@ func PrefersReplicas(snapshot Snapshot, spec Spec, d Demand, inFlight int, isSha
 	}
 	loaded := loadedPlan(&spec, w.stored[spec.Name])
 	seconds, replicaLoad := w.secondsWithReplicas(&spec, &whole.Plan, loaded)
-	apart, together := workflow.QueueSeconds(seconds, 0, max(d.Ready, 1), 0)/float64(max(d.Ready, 1)), groupSeconds(&grouped.Plan, inFlight)
+	apart, together := workflow.QueueSeconds(seconds, max(d.Ready, 1))/float64(max(d.Ready, 1)), groupSeconds(&grouped.Plan, inFlight)
 	if spec.HasSlowGroup {
 		together = max(together, whole.Plan.Forecast.Forward)
 	}
 	// A group swaps a pair twice per prompt, and all its devices wait meanwhile.
 	together += 2 * grouped.state.groupSwapSeconds(&grouped.Plan, grouped.in) * float64(d.Ready) / float64(max(d.Expected, 1))
 	repays := func(before, after, load float64) bool {
-		return after*(1+workflow.MinRegroupGain) <= before && (before-after)*float64(d.Expected) >= load
+		return after*(1+minRegroupGain) <= before && (before-after)*float64(d.Expected) >= load
 	}
 	reload := func(p *Plan) float64 {
 		if !isLoaded {

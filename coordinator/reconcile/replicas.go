@@ -468,7 +468,7 @@ func (d Demand) isWorth(present []float64, added []*Plan, needsDownload func(*Pl
 	for _, p := range added {
 		load = max(load, loadOverheadSeconds+p.Forecast.Load)
 	}
-	before, after := workflow.QueueSeconds(present, 0, d.Ready, 0), workflow.QueueSeconds(withSecondsOf(present, added), 0, d.Ready, 0)
+	before, after := workflow.QueueSeconds(present, d.Ready), workflow.QueueSeconds(withSecondsOf(present, added), d.Ready)
 	gain := 1 - after/before
 	remaining := before*float64(d.Expected)/float64(d.Ready) - load
 	if !slices.ContainsFunc(added, needsDownload) {

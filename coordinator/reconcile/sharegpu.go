@@ -17,6 +17,13 @@ import (
 // of them fit. The steps hide the diffusion model's transfers, and another part transfers its weights once per call,
 // as it would after an eviction.
 
+const (
+	// memoryFractions is the number of sizes of a GPU that are tried in the search for the smallest plan of a part.
+	memoryFractions = 16
+	// maxSharingSlowdown is the factor by which the diffusion model may become slower when it offloads more blocks.
+	maxSharingSlowdown = 1.05
+)
+
 // sharedGPU is a GPU on which a claimed text encoder or VAE needs a plan beside a replicated diffusion model.
 type sharedGPU struct {
 	node   *Node
@@ -150,7 +157,7 @@ func (w *reconciler) shrinkModel(g *sharedGPU) bool {
 	for i, spec := range g.model.specs {
 		now := g.model.plans[i]
 		best, p := alone.chooseTiersAgain(spec, now), w.chooseTiersAgain(spec, now)
-		if best == nil || p == nil || p.Numerics != now.Numerics || p.imageSeconds() > best.imageSeconds()*workflow.MaxSharingSlowdown {
+		if best == nil || p == nil || p.Numerics != now.Numerics || p.imageSeconds() > best.imageSeconds()*maxSharingSlowdown {
 			return false
 		}
 		p.Notes = append(p.Notes, "it offloads blocks to leave memory for the text encoder and the VAE of a queue")
@@ -178,8 +185,8 @@ func (w *reconciler) chooseTiersAgain(spec *Spec, now *Plan) *Plan {
 
 // setSmallestPlan gives a part the plan that takes the least memory of the GPU, and reports whether any plan fits.
 func (w *reconciler) setSmallestPlan(g *sharedGPU, part *Spec) bool {
-	unit := g.node.memory(g.node.device(g.device)) / workflow.MemoryFractions
-	for k := range uint64(workflow.MemoryFractions) {
+	unit := g.node.memory(g.node.device(g.device)) / memoryFractions
+	for k := range uint64(memoryFractions) {
 		if p := w.placeOnGPU(g, part, (k+1)*unit); p != nil {
 			w.setPlan(*p, cause{})
 			return true

@@ -123,9 +123,10 @@ func (q *Question) comparePlaced(placed Placed, r Request, withApproximations bo
 		placed.setClient(node.ID)
 	}
 	alone, _ := placed.Baseline.OnNode(node.ID).Compare(q.stepObjective(), placed.Plan.StepSeconds)
+	gpus := placed.Baseline.ListGPUs(q.stepObjective())
 	compare := func(cluster workflow.Cluster) *workflow.Comparison {
 		cluster.IsPair = q.Usual.IsPair
-		return workflow.NewComparison(cluster, q.workflowRequest(&placed, r), node.Label(), alone)
+		return workflow.NewComparison(cluster, q.workflowRequest(&placed, r), node.Label(), alone, gpus)
 	}
 	c := compare(placed.workflowCluster())
 	if c == nil {

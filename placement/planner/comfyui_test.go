@@ -4,10 +4,8 @@
 package planner_test
 
 import (
-	"flag"
 	"fmt"
 	"math"
-	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -23,8 +21,6 @@ import (
 	"github.com/distorch/distorch/placement/planner"
 	"github.com/distorch/distorch/placement/planner/workflow"
 )
-
-var listExceptions = flag.Bool("exceptions", false, "log the pairs of GPUs whose queue has less than 0.9 of the sum of both speeds")
 
 // household returns the PC den with 64 GB of RAM, and for a second GPU the PC attic with 32 GB.
 func household(t *testing.T, nic string, gpus ...string) cluster.Cluster {
@@ -59,7 +55,7 @@ func compareQuestion(t *testing.T, q planner.Question) *workflow.Comparison {
 }
 
 // TestNoPairOfGPUsLoses checks the promises for two PCs, with ComfyUI on the faster one. With -v it logs how often
-// parts stay inside ComfyUI, and how often a queue misses the sum of both speeds.
+// parts stay inside ComfyUI.
 func TestNoPairOfGPUsLoses(t *testing.T) {
 	var gpus []string
 	for _, e := range catalogue.Entries() {
@@ -81,64 +77,47 @@ func TestNoPairOfGPUsLoses(t *testing.T) {
 		if speeds[0] == 0 || c == nil {
 			return
 		}
-		if speedup := 1 / c.Distorch.ImageSeconds / speeds[0]; speedup < 0.97 || math.Abs(speedup-c.Speedup) > 1e-9 || c.QueueSpeedup < c.Speedup {
+		if speedup := 1 / c.Distorch.ImageSeconds / speeds[0]; speedup < 0.99 || math.Abs(speedup-c.Speedup) > 1e-9 || c.QueueSpeedup < c.Speedup {
 			r.Errorf("an image has %.3f of ComfyUI's speed; the comparison has %.3f, and %.3f for a queue", speedup, c.Speedup, c.QueueSpeedup)
 		}
 		share := 1 / c.Distorch.QueueImageSeconds / (speeds[0] + speeds[1])
 		counts["all"]++
 		counts[fmt.Sprint("keep ", c.Keep)]++
-		if share < 0.9 {
-			counts["queue below 0.9"]++
-			// docs/design/forecasts.md explains both exceptions.
-			perStep := c.Alone.ImageSeconds / float64(question(t, model, cluster.Cluster{}).Usual.Steps)
-			if isException := perStep < 0.21 || model == "flux2-klein-9b-fp8" && pair[0] == "rtx2080ti"; !isException {
-				r.Errorf("a queue has %.2f of both speeds, although an image takes %.2f s per step", share, perStep)
-			}
-			if *listExceptions {
-				t.Logf("%.2f %s %v %s, ComfyUI alone takes %.1f s and %.1f s, keep %v. %s", share, model, pair, nic, 1/speeds[0], 1/speeds[1], c.Keep, c.Text)
-			}
+		if share < 0.95 {
+			r.Errorf("a queue has %.2f of both speeds", share)
 		}
 	})
 	t.Log(counts)
-	if kept := counts[fmt.Sprint("keep ", workflow.Roles())]; kept > counts["all"]/2 {
-		t.Errorf("in %d of %d cases the speed holds only because all parts stay inside ComfyUI", kept, counts["all"])
-	}
 }
 
-func TestQueueReachesTheSumOfBothSpeeds(t *testing.T) {
-	const model = "flux2-klein-9b-fp8"
-	for reason, pair := range map[string][]string{
-		"ComfyUI's encoder does not evict the agent's weights": {"rtx5070ti", "rtx3080"},
-		"a replica does not wait for ComfyUI's encoder":        {"rtx4060-laptop", "rtx3070-laptop"},
-		"ComfyUI has no fused dequantisation either":           {"arc-a770", "rx7600xt"},
-		"staging buffers hold fp8 codes":                       {"rtx4070ti", "t4"},
-		"the parts share a GPU without evicting the model":     {"rtx4070-laptop", "rtx3070"},
+// TestQueueHasComfyUIsSpeedOnEachGPU: workers run ComfyUI's code, so neither the network nor the agents' speed counts.
+func TestQueueHasComfyUIsSpeedOnEachGPU(t *testing.T) {
+	for _, c := range []struct{ model, nic, first, second string }{
+		{"flux2-klein-9b-fp8", "1gbps", "rtx2080ti", "rtx2080"}, // Only ComfyUI has a fused kernel to dequantise it.
+		{"flux2-klein-9b-fp8", "1gbps", "mi300x", "rtx5090"},
+		{"sd1.5", "100mbps", "rtx5090", "rtx5090"}, // An agent's step would be no shorter than its recording.
 	} {
-		c := compare(t, model, household(t, "1gbps", pair...))
-		if share := 1 / c.Distorch.QueueImageSeconds / (speedAlone(t, model, pair[0]) + speedAlone(t, model, pair[1])); share < 0.9 {
-			t.Errorf("%v: a queue has %.2f of both speeds, although %s", pair, share, reason)
+		got := compare(t, c.model, household(t, c.nic, c.first, c.second))
+		share := 1 / got.Distorch.QueueImageSeconds / (speedAlone(t, c.model, c.first) + speedAlone(t, c.model, c.second))
+		if share < 0.97 || share > 1+1e-9 || len(got.QueueDevices) != 2 {
+			t.Errorf("%v: a queue has %.2f of both speeds, on %v", c, share, got.QueueDevices)
+		}
+		if !slices.Equal(got.Keep, workflow.Roles()) || !strings.Contains(got.Text, "one image is no faster, and a queue with your own loaders is") {
+			t.Errorf("%v: keep %v. %s", c, got.Keep, got.Text)
 		}
 	}
 }
 
-// TestShortImagesKeepTheGainOfAQueue: the text encoder stays loaded in ComfyUI, so one image is within the limit.
-func TestShortImagesKeepTheGainOfAQueue(t *testing.T) {
-	c := compare(t, "flux2-klein-9b-fp8", household(t, "1gbps", "a100-40g-pcie", "a100-40g-pcie"))
-	if !slices.Contains(c.Keep, workflow.TextEncoder) || c.Distorch.LoadSeconds != 0 || c.Speedup < 0.97 || c.QueueSpeedup < 1.2 {
-		t.Errorf("%+v", c)
-	}
-}
-
-func TestVerdictNamesAQueuesGainThatCostsOneImageTooMuch(t *testing.T) {
-	for moved, pair := range map[string][]string{
-		"only the diffusion model's loader":  {"mi300x", "rtx5090"},
-		"all loaders but the text encoder's": {"rtx2080ti", "rtx2080"},
-		"all loaders":                        {"rtx2080ti", "rtx2070"},
+func TestQueueHasWorkersOnlyOnGPUsThatHoldTheModel(t *testing.T) {
+	const den = "nodes:\n  - {name: den, ram: 64GB, devices: [{device: rtx3090}]}\n"
+	for attic, want := range map[string]int{
+		"ram: 32GB, devices: [{device: rtx3060-12gb}]":            2,
+		"ram: 64GB, devices: [{device: m4-max}]":                  2,
+		"ram: 4GB, disk: nvme, devices: [{device: rtx3060-12gb}]": 1,
+		"ram: 64GB, devices: [{device: i9-13900k}]":               1,
 	} {
-		want := regexp.MustCompile(`moving ` + moved + ` makes one image \d+ % slower, but a queue with your own loaders is \d+ % faster`)
-		c := compare(t, "flux2-klein-9b-fp8", household(t, "1gbps", pair...))
-		if t.Log(c.Text); !slices.Equal(c.Keep, workflow.Roles()) || !want.MatchString(c.Text) {
-			t.Errorf("%v: keep %v", pair, c.Keep)
+		if c := compare(t, "flux1-dev", parseCluster(t, den+"  - {name: attic, "+attic+"}\n")); len(c.QueueDevices) != want {
+			t.Errorf("%s: a queue uses %v, want %d GPUs", attic, c.QueueDevices, want)
 		}
 	}
 }
@@ -198,8 +177,8 @@ func TestOnePCKeepsItsLoaders(t *testing.T) {
 	}
 }
 
-// TestGroupBecomesReplicasForAQueue: on a fast link one image is divided by tokens, and a queue still doubles.
-func TestGroupBecomesReplicasForAQueue(t *testing.T) {
+// TestQueueUsesWorkersInsteadOfAGroup: on a fast link one image is divided by tokens, and a queue still doubles.
+func TestQueueUsesWorkersInsteadOfAGroup(t *testing.T) {
 	pcs := household(t, "10gbps", "rtx3090", "rtx3090")
 	c := compare(t, "wan2.1-14b-lightning-fp8", pcs)
 	if c.Speedup < 1.3 || c.Speedup > 1.6 || c.QueueSpeedup < 1.9 {

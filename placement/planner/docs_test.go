@@ -85,7 +85,7 @@ func gainsTable(t *testing.T) string {
 
 // gainCell shows the speed-ups of a comparison. Those of 1.2 or more are bold.
 func gainCell(c *workflow.Comparison) string {
-	if slices.Contains(c.Keep, workflow.Diffusion) {
+	if !c.UsesCluster() {
 		return "no gain"
 	}
 	show := func(speedup float64) string {

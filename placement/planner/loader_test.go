@@ -47,19 +47,6 @@ func TestEqualGPUsShareTokensUnlessTheirTestHasFailed(t *testing.T) {
 	}
 }
 
-func TestQueueInOneClassUsesOnlyEqualGPUs(t *testing.T) {
-	for second, want := range map[string]int{"rtx3090": 2, "rtx3080": 1} {
-		q := question(t, "z-image-turbo", household(t, "1gbps", "rtx3090", second))
-		if c := compareQuestion(t, q); len(c.QueueDevices) != 2 {
-			t.Errorf("%s: with stable numerics, a queue uses %v", second, c.QueueDevices)
-		}
-		offline(q).Constraints.Numerics = placement.NumericsOne
-		if c := compareQuestion(t, q); len(c.QueueDevices) != want {
-			t.Errorf("%s: in one class, a queue uses %v, want %d GPUs", second, c.QueueDevices, want)
-		}
-	}
-}
-
 func TestPairSharesTokensAndPaysForTheSwap(t *testing.T) {
 	q := question(t, "wan2.2-14b-lightning-fp8", household(t, "1gbps", "rtx3090, count: 2"))
 	pair := answer(t, q).Verdict.Comparison

@@ -34,19 +34,19 @@ const fluxDeployment, vaeDeployment, wanDeployment = "bench-flux", "bench-vae-fl
 
 func batchForecast(rows int) householdForecast {
 	return householdForecast{fluxDeployment, vaeDeployment, func(t replicaTimes) float64 {
-		return t.comfyUI + householdSteps*workflow.QueueSeconds(t.diffusion, 0, rows, 0) + workflow.QueueSeconds(t.vae, 0, rows, 0)
+		return t.comfyUI + householdSteps*workflow.QueueSeconds(t.diffusion, rows) + workflow.QueueSeconds(t.vae, rows)
 	}}
 }
 
 func tilesForecast() householdForecast {
 	return householdForecast{"", vaeDeployment, func(t replicaTimes) float64 {
-		return t.comfyUI + workflow.QueueSeconds(t.vae, 0, householdTiles, 0)
+		return t.comfyUI + workflow.QueueSeconds(t.vae, householdTiles)
 	}}
 }
 
 func windowsForecast() householdForecast {
 	return householdForecast{wanDeployment, "", func(t replicaTimes) float64 {
-		return t.comfyUI + windowSteps*workflow.QueueSeconds(t.diffusion, 0, householdWindows, 0)
+		return t.comfyUI + windowSteps*workflow.QueueSeconds(t.diffusion, householdWindows)
 	}}
 }
 

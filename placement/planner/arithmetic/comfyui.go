@@ -13,6 +13,7 @@ import (
 	"github.com/distorch/distorch/internal/kernels"
 	"github.com/distorch/distorch/model/linear"
 	"github.com/distorch/distorch/placement"
+	"github.com/distorch/distorch/placement/catalogue"
 	"github.com/distorch/distorch/placement/report"
 )
 
@@ -51,14 +52,7 @@ func (b Baseline) OnNode(id placement.NodeID) Baseline {
 // Compare returns the forecast for ComfyUI alone beside a plan's step time, or nil if no node has a usable GPU. The
 // notes say whether the precision makes the plan much slower.
 func (b Baseline) Compare(o placement.Objective, planSeconds float64) (alone *report.ComfyUIAlone, notes []string) {
-	forwards := 1
-	switch o.Kind {
-	case placement.ObjectivePair:
-		forwards = 2
-	case placement.ObjectiveBatch:
-		forwards = max(1, o.Size)
-	case placement.ObjectiveLatency, placement.ObjectiveThroughput:
-	}
+	forwards := countForwards(o)
 	b = b.batched(forwards)
 	best, forward, hasGPU := b.fastestGPU()
 	switch {
@@ -77,6 +71,39 @@ func (b Baseline) Compare(o placement.Objective, planSeconds float64) (alone *re
 		alone.Advice = "distorch would not be faster"
 	}
 	return alone, append(b.precisionNotes(best), b.missingKernelNotes()...)
+}
+
+// ListGPUs returns the time of ComfyUI's step on each GPU that can run the model.
+func (b Baseline) ListGPUs(o placement.Objective) (gpus []report.ComfyUIAlone) {
+	for _, n := range b.Nodes {
+		for _, d := range n.Devices {
+			if _, hasRate := d.ComputeSeconds(b.Stored); !hasRate || !isGPU(d) && !isIntegratedGPU(d) {
+				continue
+			}
+			if step := b.StepSeconds(n, d, countForwards(o)); !math.IsInf(step, 1) {
+				gpus = append(gpus, report.ComfyUIAlone{Fits: true, NodeName: n.Label(), Device: d.ID, StepSeconds: step})
+			}
+		}
+	}
+	return gpus
+}
+
+// isIntegratedGPU reports whether a device is a GPU that the catalogue lists as a processor, such as a Mac's.
+func isIntegratedGPU(d placement.Device) bool {
+	entry, err := catalogue.Lookup(d.Model)
+	return err == nil && entry.Tier == catalogue.Integrated
+}
+
+// countForwards returns the number of forwards in one step.
+func countForwards(o placement.Objective) int {
+	switch o.Kind {
+	case placement.ObjectivePair:
+		return 2
+	case placement.ObjectiveBatch:
+		return max(1, o.Size)
+	case placement.ObjectiveLatency, placement.ObjectiveThroughput:
+	}
+	return 1
 }
 
 // batched returns the baseline of one forward among so many, whose operations ComfyUI issues as one batch.

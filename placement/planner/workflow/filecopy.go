@@ -38,7 +38,7 @@ func (c Cluster) fileCopy(of *Comparison) *FileCopy {
 			out.Nodes, out.Seconds = append(out.Nodes, n.Label()), max(out.Seconds, float64(out.Bytes)/n.Link.BytesPerSecond)
 		}
 	}
-	if out.Nodes == nil || upload == 0 || of.isAllKept() {
+	if out.Nodes == nil || upload == 0 {
 		return nil
 	}
 	slices.Sort(out.Nodes)

@@ -61,7 +61,7 @@ func (c Cluster) problem(tables map[Role]placement.Model, steps int) Problem {
 		stored.Replan = c.ReplanStored
 		diffusion.PlaceStored = stored.placeDiffusion
 	}
-	if p.Parts, p.Replica = []Part{diffusion}, c.replica; len(tables) > 1 {
+	if p.Parts = []Part{diffusion}; len(tables) > 1 {
 		var largest placement.Bytes
 		for _, d := range p.Devices {
 			largest = max(largest, p.Memory[d])
@@ -69,12 +69,6 @@ func (c Cluster) problem(tables map[Role]placement.Model, steps int) Problem {
 		p.Parts = []Part{c.part(TextEncoder, tables[TextEncoder]), diffusion, c.part(VAE, tiled(tables[VAE], largest))}
 		const operationsPerLayer = 42 // counted on CLIP-L
 		p.Parts[0].Recording = recording.RecordSeconds(operationsPerLayer * tables[TextEncoder].Blocks())
-	}
-	given := c.Problem.Constraints
-	p.HasOneClass = given.Numerics == placement.NumericsOne
-	p.KeepsGroups = given.KV != "" || given.Split == placement.SplitTokens
-	if given.MaxNodes > 0 || given.MaxPipelines > 0 {
-		p.MaxReplicas = min(cmp.Or(given.MaxNodes, given.MaxPipelines), cmp.Or(given.MaxPipelines, given.MaxNodes))
 	}
 	return p
 }
@@ -101,16 +95,11 @@ func (c Cluster) placeDiffusion(devices []Device) (Option, bool) {
 	return o, fits
 }
 
-// replica implements [Problem.Replica].
-func (c Cluster) replica(d Device, taken placement.Bytes) (Option, bool) {
-	return c.option(c.Replan(func(q *placement.Problem) {
-		q.Nodes = restrict(q.Nodes, []Device{d})
-		for _, n := range q.Nodes {
-			for k := range n.Devices {
-				n.Devices[k].Allocatable = max(0, n.Devices[k].Allocatable-taken)
-			}
-		}
-	}))
+// placeReplica places a copy of the diffusion model on one device. The time of a call includes its fixed cost.
+func (c Cluster) placeReplica(d Device) (Option, bool) {
+	o, fits := c.option(c.Replan(func(q *placement.Problem) { q.Nodes = restrict(q.Nodes, []Device{d}) }))
+	o.Call += callSeconds
+	return o, fits
 }
 
 func isGPU(d placement.Device) bool { return d.Kind == placement.KindGPU }

@@ -5,8 +5,8 @@
 // do not fit on a GPU together evict each other in every image, so a slower device can be the faster place for one.
 //
 // [Place] makes the decision, for the coordinator's reconciler and for `distorch plan`. [NewReport] calls it with the
-// published sizes of a model's parts, and adds the forecast for ComfyUI alone. [Compare] answers whether one ComfyUI
-// gains from the cluster, and which parts should stay inside it.
+// published sizes of a model's parts, and adds the forecast for ComfyUI alone. [NewComparison] answers whether one
+// ComfyUI gains from the cluster, and which parts should stay inside it.
 //
 // The planner and the reconciler import it. It is pure: it must not import os, net, context, a logger or a clock.
 //
@@ -20,18 +20,15 @@
 // # Assumptions of the comparison
 //
 //   - The numerics are a loader's: stable, or one. A pair of models that shares tokens is swapped twice per image.
-//   - One image and a queue have equal weight.
 //   - Data on ComfyUI's machine is copied over loopback at 1 GB/s.
 //   - A text encoder is recorded before each call to the cluster.
 //   - A part that stays inside ComfyUI keeps the memory that the agent's plans leave on that GPU. If the agent's parts
 //     evict each other there, it is loaded again for every prompt. A text encoder streams its other weights. A VAE and
 //     LTX-2's encoder borrow memory from the agent instead.
-//   - In a queue, up to seven GPUs that one image does not use get a replica each, in the memory that the other parts
-//     leave. GPUs that share the tokens of one image become replicas if their steps are then 10 % faster, as in
-//     the coordinator.
-//   - While replicas run, parts that would evict each other on one GPU share it by offloading, if the steps hide the
-//     diffusion model's transfers.
-//   - A replica loads from its own disk, and samples whole prompts. Encoding and decoding take time on their GPUs.
+//   - In a queue, ComfyUI and a worker on each other GPU compute whole prompts, each at the speed of ComfyUI alone on
+//     that GPU. A GPU has no worker if it and its node's RAM cannot hold the diffusion model. The limits of a deployment
+//     do not apply to workers, except its exclusions.
+//   - A split model computes a queue's prompts one after another. That counts if it is faster than the workers.
 //
 // # Margins of the placement
 //
@@ -113,12 +110,12 @@ type Option struct {
 	FromRAM  float64 // to return after all its weights were evicted to RAM; 0: it cannot be evicted to RAM
 	FromDisk float64 // to return after it was unloaded
 	Move     float64 // once, to get there from its present place
-	Reload   float64 // in every image, to load both models of a pair; only [Compare] counts it
+	Reload   float64 // in every image, to load both models of a pair; only a [Comparison] counts it
 
 	Class        string // the numerics class of its first stage
-	IsReplicated bool   // each of its pipelines can run a prompt of its own
+	IsReplicated bool   // it has several pipelines
 	IsRemote     bool   // ComfyUI's node is known, and the diffusion model does not compute there
-	IsGroup      bool   // its devices share tokens, and each becomes a replica if that is faster for a queue
+	IsGroup      bool   // its devices share tokens
 
 	groupSwap float64 // see [Cluster.groupSwapSeconds]
 	isStored  bool    // it is a result of [Part.PlaceStored]
@@ -173,15 +170,6 @@ type Problem struct {
 	Memory  map[Device]placement.Bytes
 	RAM     map[string]placement.Bytes // by node
 	Speed   map[Device]float64         // in any unit; nil keeps no device for replicas
-
-	// Replica places a copy of the diffusion model on one device, of which other parts take some bytes. Only [Compare]
-	// calls it. Nil allows no copies.
-	Replica     func(d Device, taken placement.Bytes) (Option, bool)
-	MaxReplicas int // 0 means no limit
-	// HasOneClass is set if all replicas must have the numerics class of the first.
-	HasOneClass bool
-	// KeepsGroups is set if the coordinator does not turn devices that share tokens into replicas for a queue.
-	KeepsGroups bool
 }
 
 // Decision is the result of [Place].

@@ -60,6 +60,9 @@ func (c Cluster) ForecastSampling(s Sampling) Layout {
 	return best
 }
 
+// maxReplicas is the number of devices, the fastest first, that may get a replica of the diffusion model.
+const maxReplicas = 8
+
 func (l Layout) diffusionIndex() int {
 	return slices.IndexFunc(l.Parts, func(part Location) bool { return part.Role == Diffusion })
 }
@@ -72,7 +75,7 @@ func (l Layout) diffusionOption() Option { return l.options[l.diffusionIndex()] 
 func (c Cluster) withReplicas(p Problem, l Layout, s Sampling) Layout {
 	var all, sameClass []Option
 	for _, device := range p.Devices[:min(len(p.Devices), maxReplicas)] {
-		if o, fits := p.Replica(device, 0); fits {
+		if o, fits := c.placeReplica(device); fits {
 			all = append(all, o)
 			if o.Class == l.diffusionOption().Class {
 				sameClass = append(sameClass, o)
@@ -103,7 +106,7 @@ func divideStep(replicas []Option, jobs int, forwards float64) (seconds float64,
 	for _, o := range replicas {
 		jobSeconds = append(jobSeconds, forwards*o.Call/2)
 	}
-	ends, counts := schedule(jobSeconds, 0, jobs, 0)
+	ends, counts := schedule(jobSeconds, jobs)
 	for i, o := range replicas {
 		if counts[i] > 0 {
 			devices = append(devices, o.Devices()...)

@@ -46,13 +46,15 @@ func NewReport(c Cluster, r Request, alone *report.ComfyUIAlone) *Report {
 }
 
 // NewComparison compares a model's workflow with ComfyUI alone on a node. alone is the forecast for a step of that
-// ComfyUI, and is nil if the node has no GPU. If the sizes of the text encoder and the VAE are not known, only the
-// steps count. The result is nil if neither the cluster nor ComfyUI can run the workflow.
-func NewComparison(c Cluster, r Request, node string, alone *report.ComfyUIAlone) *Comparison {
+// ComfyUI, and is nil if the node has no GPU. gpus has the same forecast for each GPU of the cluster. If the sizes of
+// the text encoder and the VAE are not known, only the steps count. The result is nil if neither the cluster nor
+// ComfyUI can run the workflow. The caller sets IsNodeAssumed and Precision.
+func NewComparison(c Cluster, r Request, node string, alone *report.ComfyUIAlone, gpus []report.ComfyUIAlone) *Comparison {
 	tables := c.tables(r)
 	comfyUI := c.comfyUI(tables, r.Steps, alone)
 	comfyUI.Node.Name = node
-	out := Compare(c.problem(tables, r.Steps), comfyUI, r.Noun)
+	p := c.problem(tables, r.Steps)
+	out := compare(p, comfyUI, c.listWorkers(tables, r.Steps, gpus, p.Devices, comfyUI.device()), r.Noun)
 	if out == nil {
 		return nil
 	}

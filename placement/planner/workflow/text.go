@@ -14,9 +14,6 @@ import (
 // MinSpeedup is the smallest speed-up that counts as one.
 const MinSpeedup = 1.02
 
-// minQueueOnlyGain is the smallest speed-up of a queue that is mentioned although it slows one image too much.
-const minQueueOnlyGain = 1.1
-
 // CompareSpeed words a speed-up, such as "16 % faster" or "2.0 times as fast". With object, it ends in "than" or "as".
 func CompareSpeed(speedup float64, object bool) string {
 	text, link := "no faster", " than"
@@ -36,49 +33,32 @@ func CompareSpeed(speedup float64, object bool) string {
 	return text
 }
 
-// sentence states the comparison. moved is the best choice with the diffusion model on the cluster, and may be nil.
-func (c *Comparison) sentence(noun string, moved *Comparison) string {
+// sentence states the comparison.
+func (c *Comparison) sentence(noun string) string {
 	switch {
 	case c.IsAloneUnknown:
 		return fmt.Sprintf("There is no forecast for ComfyUI alone on %s, because the planner has no GPU rates for it.", c.Node)
 	case c.Alone == nil:
 		return fmt.Sprintf("ComfyUI alone cannot make this %s on %s, but it can with distorch.", noun, c.Node)
-	case c.isAllKept() && moved != nil && c.Alone.ImageSeconds >= minQueueOnlyGain*moved.Distorch.QueueImageSeconds:
-		return fmt.Sprintf("Against ComfyUI alone on %s, moving %s makes one %s %s, but %s is %s.", c.Node, moved.describeMoved(),
-			noun, CompareSpeed(c.Alone.ImageSeconds/moved.Distorch.ImageSeconds, false),
-			moved.DescribeQueue(), CompareSpeed(c.Alone.ImageSeconds/moved.Distorch.QueueImageSeconds, false))
-	case c.isAllKept():
+	case !c.UsesCluster():
 		return fmt.Sprintf("Against ComfyUI alone on %s, distorch's loaders speed up neither one %s nor a queue.", c.Node, noun)
 	}
 	return fmt.Sprintf("Against ComfyUI alone on %s, one %s is %s, and %s is %s.", c.Node, noun, CompareSpeed(c.Speedup, false), c.DescribeQueue(), CompareSpeed(c.QueueSpeedup, false))
 }
 
-// overlapsPrompts reports whether the queue's forecast gains by computing several prompts at once.
-func (c *Comparison) overlapsPrompts() bool {
-	return len(c.QueueDevices) > 1 && c.Distorch.ImageSeconds >= MinSpeedup*c.Distorch.QueueImageSeconds
-}
-
 // DescribeQueue names the queue that the forecast holds for. ComfyUI runs prompts with distorch's loaders one after
-// another, so only a workflow with its own loaders gains by overlapping them.
+// another, so only a workflow with its own loaders gets workers.
 func (c *Comparison) DescribeQueue() string {
-	if c.overlapsPrompts() {
+	if c.hasWorkers {
 		return "a queue with your own loaders"
 	}
 	return "a queue"
 }
 
-// describeMoved names the loaders that move to the cluster. The diffusion model's must be one of them.
-func (c *Comparison) describeMoved() string {
-	switch len(c.Keep) {
-	case 0:
-		return "all loaders"
-	case 1:
-		return "all loaders but the " + c.Keep[0].title() + "'s"
-	}
-	return "only the diffusion model's loader"
-}
-
 func (c *Comparison) isAllKept() bool { return slices.Contains(c.Keep, Diffusion) }
+
+// UsesCluster reports whether one image or a queue leaves ComfyUI.
+func (c *Comparison) UsesCluster() bool { return !c.isAllKept() || c.hasWorkers }
 
 // Advice says which loaders to keep. It is empty if all parts belong on the cluster.
 func (c *Comparison) Advice() string {
@@ -105,7 +85,7 @@ func (c *Comparison) Table(noun string, format func(float64) string) (header []s
 		}
 		rows = append(rows, row)
 	}
-	if !c.isAllKept() {
+	if c.UsesCluster() {
 		add("with distorch", c.Distorch)
 	}
 	if c.Alone != nil {
@@ -118,10 +98,13 @@ func (c *Comparison) Table(noun string, format func(float64) string) (header []s
 func (c *Comparison) Lines() (lines []string) {
 	if !c.isAllKept() {
 		onCluster := Layout{Parts: slices.DeleteFunc(slices.Clone(c.Distorch.Parts), func(l Location) bool { return slices.Contains(c.Keep, l.Role) })}
-		lines = append(lines, "parts: "+onCluster.describe(len(onCluster.Parts) == len(Roles())), "queue: one ComfyUI's prompts are sampled on "+listDevices(c.QueueDevices))
+		lines = append(lines, "parts: "+onCluster.describe(len(onCluster.Parts) == len(Roles())))
 	}
-	if c.overlapsPrompts() {
-		lines = append(lines, `queue: that needs "Use my other GPUs" with your own loaders, or the endpoint's replicas`)
+	if c.UsesCluster() {
+		lines = append(lines, "queue: one ComfyUI's prompts are sampled on "+listDevices(c.QueueDevices))
+	}
+	if c.hasWorkers {
+		lines = append(lines, `queue: that needs "Use my other GPUs" with your own loaders, and a worker on each other GPU`)
 	}
 	if c.FileCopy != nil {
 		lines = append(lines, "copy: "+c.FileCopy.Text)
