@@ -264,8 +264,8 @@ class Hooks:
         item = dispatcher.find_item(entry, is_shared=route.place == TOGETHER)
         dispatcher.post(events.PromptBegan(item, len(dispatcher.queue.queue), route))
         dispatcher.start()
-        repeatable = dispatcher.query(lambda state: state.switch.list_repeatable_nodes(item.plan))
-        running = RunningPrompt(item, times, repeatable, route=route)
+        reruns = dispatcher.query(lambda state: state.switch.find_reruns(item.plan))
+        running = RunningPrompt(item, times, reruns, route=route)
         prompt_record.begin(running)
         return running
 

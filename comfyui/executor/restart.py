@@ -21,7 +21,8 @@ import nodes
 
 from ..cluster.endpoint import faults
 from ..prompts import graph
-from ..prompts.plan import Plan
+from ..prompts.reruns import Reruns
+from ..scheduler.options import LIST_FILE
 from ..scheduler.placement.routes import Route
 from ..scheduler.queued import Inputs, Queued
 from ..scheduler.reasons import Reason
@@ -40,15 +41,19 @@ class Restart(NamedTuple):
 class FirstRun:
     """Records the nodes of a prompt's first run, and keeps them from running again in the second one."""
 
-    def __init__(self, item: Queued, repeatable: Container[str]) -> None:
-        """repeatable has the nodes that are known to have no side effects. It counts only for the builders."""
-        self.builders = list_builders(item.plan, item.prompt)
+    def __init__(self, item: Queued, reruns: Reruns) -> None:
+        self.reruns = reruns
         self.reused: set[str] = set()  # The nodes whose first results the second run has taken.
         self.keys: dict[str, Any] = {}  # Of ComfyUI's cache in the first run, by node. The method end sets them.
         self._item = item
-        self._repeatable = repeatable
+        self._begun: set[str] = set()  # The nodes whose functions were called. They may have had their side effects.
         self._called: set[str] = set()  # The nodes whose functions have returned, including those of expansions.
         self._results: dict[str, Any] = {}  # Of get_output_data, by node.
+
+    async def begin(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
+        """Calls a node's own function. A way does not get here if it adopts the node or refuses it."""
+        self._begun.add(node)
+        return await call(instance, inputs)
 
     async def record(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
         """Runs a node. It leaves tensors to ComfyUI's cache, which must be able to evict them."""
@@ -87,9 +92,13 @@ class FirstRun:
                 return f"{self._name(node)} has added an output node that has not run yet"
         return ""
 
-    def find_unrepeatable_builder(self) -> str:
-        """Returns a finished node that would build its model again with other loaders and must not, or ""."""
-        return min((node for node in self.builders & self._called if not self._is_repeatable(node)), default="")
+    def find_unrepeatable(self, failing: str) -> str:
+        """Returns a node that a restart with other loaders must not repeat after a failure of that node, or ""."""
+        repeated = [failing, *sorted(self.reruns.builders & self._called)]
+        return next((node for node in repeated if not self._may_run_again(node)), "")
+
+    def _may_run_again(self, node: str) -> bool:
+        return self.reruns.allows(node, has_finished=node in self._called)
 
     def end(self, cache: Any, shown: Container[str], pending: Mapping[str, list[Any]]) -> None:
         """Takes the finished nodes' results from ComfyUI's cache, which must still have the first run's keys.
@@ -103,7 +112,7 @@ class FirstRun:
         for node in plan.digests:
             # An earlier prompt may have cached an output node that this one has yet to run or to show.
             is_due = plan.classes[node].is_output and node not in self._called and node not in shown
-            if node in self.builders or self._is_repeatable(node) and node not in plan.sampled:
+            if node in self.reruns.builders or self.reruns.allows(node, has_finished=True) and node not in plan.sampled:
                 self._results.pop(node, None)
             elif not is_due and node not in pending and (entry := cache.get_local(node)) is not None:
                 self._results[node] = list(entry.outputs), {}, False, False
@@ -113,48 +122,27 @@ class FirstRun:
         return [node for node in self.reused if cache.cache_key_set.get_data_key(node) != self.keys.get(node)]
 
     async def reuse(self, node: str, cause: str, call: Call, instance: Any, inputs: Inputs) -> Any:
-        """Returns a node's first result, or runs it. Raises Unavailable if it has finished and must not run again."""
+        """Returns a node's first result, or runs it. Raises Unavailable if it has begun and must not run again."""
         if node in self._results:
             self.reused.add(node)
             return self._results.pop(node)
-        if node in self._called and not self._is_repeatable(node):
+        if node in self._begun and not self._may_run_again(node):
             raise self.refuse(node, cause)
         return await call(instance, inputs)
 
     def refuse(self, node: str, cause: str) -> Unavailable:
         """Returns the error of a prompt that cannot restart after a failure, because a node must not run again."""
         twice = Reason.WOULD_RUN_TWICE(node=self._name(node))
-        return Unavailable(f"{cause}\n\ndistorch: The prompt cannot restart, because {twice}. Queue it again.")
-
-    def _is_repeatable(self, node: str) -> bool:
-        plan = self._item.plan
-        kind = plan.classes.get(node)
-        if kind is None or kind.is_output:
-            return False
-        # ComfyUI itself runs a builder again after an eviction. One with IS_CHANGED may count its runs.
-        is_stable = not kind.may_change or node in self._repeatable
-        is_known_builder = node in self.builders and is_stable and not kind.obstacle
-        return kind.is_pure or node in plan.movable or is_known_builder
+        kind = self._item.plan.classes.get(node)
+        listing = f" If it has none, add its class to {LIST_FILE}." if kind and kind.may_be_listed else ""
+        text = f"The prompt cannot restart, because {twice}.{listing} Queue the prompt again."
+        return Unavailable(f"{cause}\n\ndistorch: {text}")
 
     def _name(self, node: str) -> str:
         """The id of a node of an expansion begins with its parent's."""
         prompt = self._item.prompt
         known = node if node in prompt else node.partition(".")[0]
         return graph.describe_node(prompt, known) if known in prompt else f"node {node}"
-
-
-def list_builders(plan: Plan, prompt: graph.Prompt) -> set[str]:
-    """Returns the replaceable loaders, and the nodes that make a model from theirs. Their outputs differ by route."""
-    holders = {node for node, _ in plan.objects}
-    builders = set(plan.movable)
-    for node in plan.digests if plan.movable else ():  # Each node follows its ancestors.
-        if node in holders and takes_model(plan, prompt[node], builders):
-            builders.add(node)
-    return builders
-
-
-def takes_model(plan: Plan, node: graph.Node, sources: set[str]) -> bool:
-    return any(link in plan.objects and link[0] in sources for link in graph.links(node).values())
 
 
 def _list_added_outputs(results: list[tuple[graph.Prompt | None, Any]]) -> Iterator[str]:

@@ -9,6 +9,7 @@ import dataclasses
 from collections.abc import Collection
 
 from ..gain.timing import PromptTime
+from ..prompts.reruns import Reruns
 from ..scheduler.events import PromptEnded
 from ..scheduler.placement.routes import Route
 from ..scheduler.queued import Queued
@@ -21,7 +22,7 @@ from .restart import FirstRun, Restart
 class RunningPrompt:
     item: Queued
     times: PromptTime
-    repeatable: Collection[str] = ()  # See Switch.list_repeatable_nodes.
+    reruns: Reruns | None = None  # None means that no worker has tried any of its nodes.
     gpu: str = ""  # It is set if one other GPU computes in ComfyUI's place, with a job or a split model.
     reader: JobReader | None = None  # It is set if that GPU has a job.
     fallback_reason: str = ""  # Why it has left the cluster.
@@ -32,7 +33,7 @@ class RunningPrompt:
     first_run: FirstRun = dataclasses.field(init=False)
 
     def __post_init__(self) -> None:
-        self.first_run = FirstRun(self.item, self.repeatable)
+        self.first_run = FirstRun(self.item, self.reruns or Reruns(self.item.plan))
 
     @property
     def has_returned(self) -> bool:

@@ -144,8 +144,11 @@ class Turn(progress.ProgressHandler):
         first_run = self.running.first_run
         if self._earlier is not None:  # An adopted result goes first, because the job's later nodes have used it.
             call = functools.partial(first_run.reuse, node, self._earlier.cause, call)
+        is_recorded = self._earlier is None and bool(self._plan.movable)
+        if is_recorded:
+            call = functools.partial(first_run.begin, node, call)
         call = functools.partial(self.way.run_node, node, call)
-        if self._earlier is None and self._plan.movable:
+        if is_recorded:
             call = functools.partial(first_run.record, node, call)
         try:
             return await call(instance, inputs)

@@ -68,7 +68,7 @@ class Reason(enum.Enum):
         "{place} cannot run it with ComfyUI's own code ({cause}), and would round differently. "
         "To accept that, choose that GPU in the menu Route"
     )
-    UNTRIED_NODE = "{node} must first run once in a job on another GPU, to show that it has no side effects"
+    COULD_NOT_RESTART = "{node} may have side effects, so the prompt could not restart after the loss of a PC"
     GROUP_UNCHECKED = (
         "no result of {name} has been compared on all GPUs together yet, which needs a video on this GPU first. "
         "All together would skip that check"

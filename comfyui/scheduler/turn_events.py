@@ -79,7 +79,7 @@ def restart(state: State, running: Running, event: events.PromptRestarted) -> No
         running.local_reason,
         event.route,
         has_restarted=True,
-        restart_obstacle=route_events.explain_untried(state, event.item.plan) if is_on_worker else "",
+        restart_obstacle=route_events.explain_rerun(state, event.item.plan) if is_on_worker else "",
         wanted=running.wanted,
         origins=running.origins,
         sampler_seconds=running.sampler_seconds,
@@ -292,6 +292,7 @@ def _learn_times(state: State, running: Running, event: events.PromptEnded) -> N
     if not running.is_delegated or running.gpu:
         state.forecast.record_end(state.now, plan, running.gpu, running.pace)
     elif running.job is not None and event.has_hits:
+        state.switch.record_adoption(running.job)
         state.forecast.record_adoption(state.now, plan, state.now - running.pace.start - event.waited_seconds)
         if not running.job.error:
             state.notes.clear()

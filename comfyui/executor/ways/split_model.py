@@ -62,7 +62,7 @@ class SplitModel(Way):
         with contextlib.ExitStack() as stack:
             if node in self.substitution.moved:
                 stack.enter_context(endpoint_state.waiter.watching(self._dispatcher.explain_gpu_loss))
-                if self._may_return and not self._running.first_run.find_unrepeatable_builder():
+                if self._may_return and not self._running.first_run.find_unrepeatable(node):
                     stack.enter_context(endpoint_state.waiter.disabled())
             self._check(node)
             return await call(instance, inputs)
@@ -84,9 +84,10 @@ class SplitModel(Way):
         first_run = self._running.first_run
         if not self._may_return or node not in self.substitution.moved or first_run.find_obstacle():
             return super().choose_restart(node, error)
-        if builder := first_run.find_unrepeatable_builder():
-            if isinstance(error, ClusterError):
-                raise first_run.refuse(builder, str(error)) from error
+        if unrepeatable := first_run.find_unrepeatable(node):
+            may_need_own_model = first_run.reruns.takes_built_model(node) and not restart.is_out_of_memory(error)
+            if isinstance(error, ClusterError) or may_need_own_model:
+                raise first_run.refuse(unrepeatable, str(error)) from error
             return super().choose_restart(node, error)
         name = graph.describe_node(self._item.prompt, node)
         reason = self._running.fallback_reason = restart.describe_cause(error, self._placement.gpu)

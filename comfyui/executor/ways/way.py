@@ -85,9 +85,7 @@ class Way(abc.ABC):
             text = f"It could not restart on {name_place(earlier.route.place)} either: {error}"
             raise comfy.model_management.OOM_EXCEPTION(f"{earlier.cause}\n\ndistorch: {text}") from error
         first_run = self._running.first_run
-        value = self._item.prompt.get(node)  # A node of an expansion is not in the prompt.
-        uses_model = value is not None and restart.takes_model(self._plan, value, first_run.builders)
-        if not is_full or not uses_model or self._running.route.is_required:
+        if not is_full or not first_run.reruns.takes_built_model(node) or self._running.route.is_required:
             return None
         obstacle = Reason.HAS_RESTARTED() if earlier else first_run.find_obstacle()
         reply = self._dispatcher.await_route(functools.partial(events.MemoryExhausted, obstacle, node=node))

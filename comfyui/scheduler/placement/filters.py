@@ -240,8 +240,9 @@ def _check_video_group(state: State, plan: Plan, engine: Engine) -> Clause | Non
     """Filters the only split model that speed alone may choose."""
     if state.settings.prepares_next and state.preview is not None:
         return Reason.PREPARES_NEXT()
-    if node := state.switch.find_untried_node(plan):
-        return Reason.UNTRIED_NODE(node=node)
+    reruns = state.switch.find_reruns(plan)
+    if node := reruns.find_obstacle(filter(reruns.takes_built_model, plan.prompt)):
+        return Reason.COULD_NOT_RESTART(node=node)
     if not state.forecast.has_timed_comfyui(plan):
         return Reason.COMFYUI_UNTIMED()
     if engine is not Engine.VIDEO:

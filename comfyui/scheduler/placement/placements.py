@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 
-from ...prompts.plan import Mode, Plan, WorkerKind
-from ...prompts.refusals import Obstacle, Refusal
+from ...prompts.plan import Mode, Plan
 from ...prompts.sharing import Sharing
 from .. import events
 from ..actions import Placed, Placement
@@ -31,26 +30,12 @@ def decide(state: State, running: Running, event: events.PlacementAsked) -> None
     if placement is not None and plan.needs_worker and not placement.keeps_loaders:
         _report_staying(state, running, state.explain_direct_backoff(plan, placement.gpu) or str(plan.split))
         placement = None
-    if placement is not None and (cause := _explain_failing_node(running, placement)):
-        _report_staying(state, running, cause)
-        placement = None
     if placement is not None and running.restart_obstacle and not placement.keeps_loaders:
         route_events.give_up(state, running, running.restart_obstacle)
         placement = None
     divisions = running.route.divisions if can_move and placement is None else ()
     kept_files = _choose_kept_files(state, plan, event)
     state.outbox.add(Placed(placement, running.route, kept_files, divisions))
-
-
-def _explain_failing_node(running: Running, placement: Placement) -> str:
-    """Returns a clause if a split model on one GPU would take over a sampler that has failed in a worker, or "".
-
-    That sampler may have side effects, which the restart after a split model's failure would repeat.
-    """
-    refusal = running.item.plan.jobs[WorkerKind.LOCAL]
-    has_failed = isinstance(refusal, Refusal) and refusal.obstacle is Obstacle.FAILS_IN_CHILD
-    is_optional = placement.gpu and not placement.keeps_loaders and not running.route.is_needed
-    return str(refusal) if has_failed and is_optional else ""
 
 
 def _choose_kept_files(state: State, plan: Plan, event: events.PlacementAsked) -> frozenset[frozenset[str]]:

@@ -120,12 +120,12 @@ def _explain_staying(state: State, plan: Plan, route: Route, node: str) -> str:
     moves_node = node in split.nodes if is_split and split else job is not None and job.runs(node)
     if node and not moves_node:
         return Reason.RUNS_ONLY_HERE(node=graph.describe_node(plan.prompt, node))
-    return explain_untried(state, plan) if is_split else ""
+    return explain_rerun(state, plan, node) if is_split else ""
 
 
-def explain_untried(state: State, plan: Plan) -> str:
+def explain_rerun(state: State, plan: Plan, *failed_nodes: str) -> str:
     """Returns a clause if a restart with a split model would repeat a node that may have side effects, or ""."""
-    node = state.switch.find_untried_node(plan)
+    node = state.switch.find_reruns(plan).find_obstacle(failed_nodes)
     return node and Reason.WOULD_RUN_TWICE(node=node)
 
 

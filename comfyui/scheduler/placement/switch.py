@@ -10,26 +10,14 @@ from __future__ import annotations
 import dataclasses
 
 from ...lru import LRU
-from ...prompts import graph
 from ...prompts.plan import Mode, Plan
+from ...prompts.reruns import Reruns
 from ..actions import Outbox
 from ..reasons import Reason
 from ..retries import backoffs
 from ..retries.backoffs import Attempt, Backoffs, Scope
 from ..workers.job import Job
 
-# KJNodes' node only chooses an attention kernel. A whole video in the background would be a long wait for that proof.
-SAGE_NODE = "PathchSageAttentionKJ"
-# These nodes of other packs only read LoRA files and patch a clone of the model. A language model has read them.
-LORA_LOADERS = (
-    "CR Apply LoRA Stack",
-    "CR Load LoRA",
-    "Lora Loader Stack (rgthree)",
-    "LoraLoader|pysssss",
-    "LoraTagLoader",
-    "Power Lora Loader (rgthree)",
-    "easy loraStackApply",
-)
 MAX_WORKFLOWS = 32
 # A queue is slow if its delegated nodes exceed their baselines by both margins. A baseline is a best time.
 SLOW_RATIO = 1.1
@@ -53,7 +41,7 @@ class Switch:
         self._backoffs = table
         self._outbox = outbox
         self._workflows: LRU[frozenset[str], _Workflow] = LRU(MAX_WORKFLOWS)
-        self._clean_classes = {SAGE_NODE}  # and those that a confined child has run to their end
+        self._tried_classes: frozenset[str] = frozenset()  # See Reruns.
         self._times: dict[str, tuple[Plan, float, float]] = {}  # the running queue's sums of record_times, by Plan.kind
 
     def _find(self, plan: Plan) -> _Workflow:
@@ -101,7 +89,17 @@ class Switch:
             workflow.warm.add(job.gpu)
         if job.has_sampled:
             workflow.complete.add(job.gpu)
-            self._clean_classes.update(job.cut.prompt[node]["class_type"] for node in job.list_nodes())
+
+    def record_adoption(self, job: Job) -> None:
+        """Notes that ComfyUI has used a job without a miss.
+
+        The job's end alone proves only that its nodes have written no file and opened no connection. ComfyUI checks
+        their variables when it adopts them.
+        """
+        self._tried_classes |= {job.cut.prompt[node]["class_type"] for node in job.list_nodes()}
+
+    def find_reruns(self, plan: Plan) -> Reruns:
+        return Reruns(plan, self._tried_classes)
 
     def forget_warmth(self, plan: Plan, gpu: str) -> None:
         """Notes that a GPU may have lost a workflow's files."""
@@ -112,35 +110,6 @@ class Switch:
         workflow = self._find(plan)
         for gpus in (workflow.warm, workflow.complete, workflow.tried):
             gpus.discard(gpu)
-
-    def list_repeatable_nodes(self, plan: Plan) -> set[str]:
-        """Returns the nodes that are known to have no side effects, so that a restart may run them a second time.
-
-        A job proves only that a node writes no file and opens no connection. A builder with IS_CHANGED may also count
-        its runs, as a node that cycles through LoRAs does.
-        """
-        builders = {node for node, _ in plan.objects}
-        repeatable = set(plan.movable)
-        for node, value in plan.prompt.items():
-            kind = plan.classes[node]
-            is_clean = value["class_type"] in self._clean_classes and not (kind.may_change and node in builders)
-            if kind.is_pure or is_clean or value["class_type"] in LORA_LOADERS:
-                repeatable.add(node)
-        return repeatable
-
-    def find_untried_node(self, plan: Plan) -> str:
-        """Names a node that takes or builds a model and may have side effects, or returns "".
-
-        Such a node would run twice if its prompt changed between ComfyUI's models and the cluster's.
-        """
-        builders = {node for node, _ in plan.objects}
-        split = plan.find_split()
-        repeatable = self.list_repeatable_nodes(plan)
-        for node in plan.prompt:
-            has_model = node in builders or plan.takes_model(node)
-            if has_model and node not in repeatable and split and node in split.nodes:
-                return graph.describe_node(plan.prompt, node)
-        return ""
 
     def record_times(self, plan: Plan, seconds: float, alone_seconds: float) -> None:
         """Adds the time that ComfyUI spent on a prompt's delegated nodes, and their time in ComfyUI alone."""

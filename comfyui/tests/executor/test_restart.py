@@ -5,6 +5,7 @@
 
 import asyncio
 import contextlib
+import functools
 import gc
 import types
 import unittest
@@ -26,8 +27,8 @@ from comfyui.executor.running import RunningPrompt
 from comfyui.executor.substituter import Substituter
 from comfyui.executor.ways.split_model import SplitModel
 from comfyui.prompts.plan import NodeClass
+from comfyui.prompts.reruns import Reruns
 from comfyui.scheduler.actions import Placement
-from comfyui.scheduler.placement.switch import Switch
 from comfyui.scheduler.queued import Queued
 from comfyui.workers.running import adapter
 
@@ -35,17 +36,15 @@ IMAGE = [[torch.ones(1)]], {}, False, False
 
 
 class FinishedNodes(unittest.IsolatedAsyncioTestCase):
-    def setUp(self):
-        self.switch = Switch(None, None)
-
-    def begin(self, **changes):
+    def begin(self, tried=(), **changes):
         prompt = unchanged(**changes)
         self.item = Queued("", 0, prompt, plan_of(prompt), {})
-        self.first_run = restart.FirstRun(self.item, self.switch.list_repeatable_nodes(self.item.plan))
+        self.first_run = restart.FirstRun(self.item, Reruns(self.item.plan, tried))
         self.again = mock.AsyncMock(return_value="it ran again")
 
     async def finish(self, name, result=IMAGE):
-        await self.first_run.record(name, mock.AsyncMock(return_value=result), None, {})
+        call = functools.partial(self.first_run.begin, name, mock.AsyncMock(return_value=result))
+        await self.first_run.record(name, call, None, {})
 
     def end(self, *cached, shown=(), pending=()):
         entries = dict.fromkeys(cached, execution.CacheEntry(None, IMAGE[0]))
@@ -119,12 +118,8 @@ class FinishedNodes(unittest.IsolatedAsyncioTestCase):
             "patch": node(class_name, model=["model", 0]),
             "sampler": node("KSampler", model=["patch", 0], positive=["text", 0]),
         }
-        self.switch = Switch(None, None)
-        if has_served:
-            cut = types.SimpleNamespace(prompt=changes)
-            self.switch.record(mock.Mock(cut=cut, list_nodes=lambda: ["patch"]))
-        self.begin(**changes)
-        self.assertEqual(self.first_run.find_unrepeatable_builder(), "")
+        self.begin([class_name] if has_served else [], **changes)
+        self.assertEqual(self.first_run.find_unrepeatable("sampler"), "")
         await self.finish("patch")
 
     async def test_a_packs_builder_runs_again_unless_it_may_count_its_runs_or_is_an_output(self):
@@ -135,12 +130,13 @@ class FinishedNodes(unittest.IsolatedAsyncioTestCase):
             ("Patch", NodeClass(("MODEL",), is_pure=True), False, True),
             ("Patch", NodeClass(("MODEL",), may_change=True), True, False),
             ("Patch", NodeClass(("MODEL",), is_output=True), True, False),
-            ("Power Lora Loader (rgthree)", NodeClass(("MODEL",), may_change=True), False, True),
+            ("Patch", NodeClass(("MODEL",), is_pure=True, may_change=True), False, True),
         )
         for *case, runs_again in cases:
             with self.subTest(case):
                 await self.build(*case)
-                self.assertEqual(self.first_run.find_unrepeatable_builder(), "" if runs_again else "patch")
+                self.assertEqual(self.first_run.find_unrepeatable("sampler"), "" if runs_again else "patch")
+                self.assertEqual(self.first_run.reruns.find_obstacle() == "", runs_again, "the route has the same rule")
                 self.end("patch")
                 with contextlib.nullcontext() if runs_again else self.assertRaises(Unavailable):
                     self.assertEqual(await self.ask("patch"), "it ran again")
@@ -161,6 +157,23 @@ class FinishedNodes(unittest.IsolatedAsyncioTestCase):
             await self.fail_split_model()
         self.assertTrue(self.waits)
         await self.build("LoraLoader|pysssss", NodeClass(("MODEL",)))
+        with self.assertLogs("distorch", "WARNING"):
+            self.assertEqual(await self.fail_split_model(), restart.Restart(None, "attic is lost"))
+        self.assertFalse(self.waits)
+
+    async def test_a_packs_failed_sampler_runs_again_only_if_a_job_has_tried_it(self):
+        self.enterContext(mock.patch.dict(CLASSES, Sampler=NodeClass(("LATENT",), may_be_listed=True)))
+        sampler = node("Sampler", model=["model", 0], positive=["text", 0])
+        self.begin(sampler=sampler)
+        self.assertEqual(await self.ask("sampler"), "it ran again", "its function has not been called yet")
+        with self.assertRaises(ClusterError):
+            await self.first_run.begin("sampler", mock.AsyncMock(side_effect=ClusterError("attic is lost")), None, {})
+        with self.assertRaisesRegex(Unavailable, r"\(Sampler\) would run twice.*distorch-lookahead.txt"):
+            await self.fail_split_model()
+        self.assertTrue(self.waits)
+        with self.assertRaises(Unavailable):  # A worker has missed it after a lack of memory.
+            await self.ask("sampler")
+        self.begin(["Sampler"], sampler=sampler)
         with self.assertLogs("distorch", "WARNING"):
             self.assertEqual(await self.fail_split_model(), restart.Restart(None, "attic is lost"))
         self.assertFalse(self.waits)

@@ -7,6 +7,7 @@ import contextlib
 import json
 import unittest
 
+import script
 from rig import OTHER_PC, WITHOUT_WORKERS, Rig
 from rig.scene import MAX_ROUNDING, Scene, measure_error
 from rig.workflows import LORA, MODEL, STEPS, add_second_sampler, find_seed, make_prompt, make_sampler, node
@@ -118,6 +119,14 @@ class SplitModels(Scene):
         self.assertIn(f"computed with ComfyUI's own model: {OTHER_PC} ", result.text)
         self.assertEqual(result.classes.count("SaveLatent"), 1)
         self.assertEqual(result.select("load"), [], "ComfyUI's own model was cached")
+
+    def test_a_failure_of_the_split_model_does_not_run_an_untried_sampler_twice(self):
+        prompt = make_prompt(sampler=make_sampler("CountingSampler"))
+        self.reload_models_afterwards()
+        self.comfyui.close_gate("parent", find_seed(prompt), 2, script.OUT_OF_MEMORY)
+        result = self.run_on_agent(prompt)
+        self.assertEqual((len(result.select("count")), result.local_steps, result.cluster_steps), (1, 0, 2))
+        self.assertEqual(result.messages["execution_error"]["node_id"], "sampler")
 
     def test_a_model_that_was_built_after_a_restart_is_not_taken_for_the_split_one(self):
         patch = node("FlakyPatch", model=["model", 0], seed=find_seed(make_prompt()))

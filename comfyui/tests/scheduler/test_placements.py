@@ -4,7 +4,9 @@
 """Which nodes of the running prompt leave ComfyUI, and for which backend."""
 
 import dataclasses
+from unittest import mock
 
+from prompts import CLASSES
 from scripted import KERNEL_ERROR, Script, make_gpu
 
 from comfyui.scheduler import actions, events
@@ -46,6 +48,15 @@ class Placements(Script):
 
     def test_a_prompt_that_must_stay_has_no_placement(self):
         self.assertIsNone(self.place(self.reach_turn(ATTIC), must_stay=True).placement)
+
+    def test_only_an_adopted_job_shows_that_its_nodes_have_no_side_effects(self):
+        self.enterContext(mock.patch.dict(CLASSES, KSampler=dataclasses.replace(CLASSES["KSampler"], is_pure=False)))
+        job = self.reach_turn(ATTIC)
+        self.post(events.TurnPlaced(job, is_delegated=True))
+        self.post(events.JobEnded(job.id))
+        self.assertFalse(self.state.switch.find_reruns(job.plan).allows("sampler", has_finished=False))
+        self.end(has_hits=True)
+        self.assertTrue(self.state.switch.find_reruns(job.plan).allows("sampler", has_finished=False))
 
     def fail_job(self, is_needed):
         """Returns the placement of a prompt whose job fails before its first step."""

@@ -23,7 +23,6 @@ from comfyui.scheduler import actions, events
 from comfyui.scheduler.options import Settings
 from comfyui.scheduler.placement import routing, situations
 from comfyui.scheduler.placement.routes import GroupDoubt
-from comfyui.scheduler.placement.switch import SAGE_NODE
 from comfyui.scheduler.timing.estimates import TOGETHER, Estimate, Estimates
 from comfyui.scheduler.timing.forecast import HERE
 from comfyui.workers.planning.plans import Entry
@@ -289,7 +288,7 @@ class VideoWorld(World):
 
 
 class Evenings(unittest.TestCase):
-    def list_routes(self, slowdowns, model, patch=""):
+    def list_routes(self, slowdowns, model, patch="", may_change=False):
         """Returns the place of each of two videos, or "shared" for shared steps. patch is a MODEL node's class."""
         make_nodes = workflows.make_nodes
 
@@ -302,7 +301,7 @@ class Evenings(unittest.TestCase):
             return nodes
 
         gpus = [GPU(OWN_GPU), *(GPU(f"gpu{i}", each, is_local=True) for i, each in enumerate(slowdowns))]
-        of_pack = {patch: dataclasses.replace(pure("MODEL"), is_pure=False, is_builtin=False)}
+        of_pack = {patch: dataclasses.replace(pure("MODEL"), is_pure=False, is_builtin=False, may_change=may_change)}
         with mock.patch.object(workflows, "make_nodes", make_video), mock.patch.dict(workflows.CLASSES, of_pack):
             world = VideoWorld(Household(gpus, settings=dataclasses.replace(VARIANTS["default"], divides_videos=True)))
             routes = []
@@ -318,10 +317,10 @@ class Evenings(unittest.TestCase):
         self.assertEqual(self.list_routes([1, 1, 1], model), [HERE, TOGETHER])
         self.assertEqual(self.list_routes([1], model)[1], "shared")
 
-    def test_the_sage_attention_node_does_not_delay_the_move(self):
+    def test_a_packs_patch_prevents_the_move_only_if_a_restart_could_not_repeat_it(self):
         model = Model("video with a kernel", steps=4, step_seconds=25, load_seconds=20)
-        self.assertEqual(self.list_routes([2.8], model, SAGE_NODE), [HERE, TOGETHER])
-        self.assertEqual(self.list_routes([2.8], model._replace(name="patched video"), "Unknown"), [HERE, HERE])
+        self.assertEqual(self.list_routes([2.8], model, "SageAttention"), [HERE, TOGETHER])
+        self.assertEqual(self.list_routes([2.8], model, "Cycler", may_change=True), [HERE, HERE])
 
 
 class Rules(unittest.TestCase):

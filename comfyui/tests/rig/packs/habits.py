@@ -189,6 +189,17 @@ class PreviewingSampler(nodes.KSampler):
         return {"ui": {"previews": previews, "text": ["sampled"]}, "result": (latent,)}
 
 
+class CountingSampler(nodes.KSampler):
+    """Counts its runs before it samples, as a sampler that cycles through styles does."""
+
+    count = 0
+
+    def run(self, **inputs):
+        CountingSampler.count += 1
+        script.record("count", count=CountingSampler.count)
+        return super().run(**inputs)
+
+
 class MessagingSampler(nodes.KSampler):
     """Shows something, which only running it reveals."""
 
