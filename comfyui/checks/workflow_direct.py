@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Reads the result of Check with my workflow from a direct job, which has run the whole workflow on another GPU."""
+"""Reads the result of Check with my workflow from a job, which has run the whole workflow on another GPU."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ from ..workers.running.guard import logging_errors
 from .cache_sources import PromptSources
 from .turn import Turn
 
-NODE_LISTS = ("nodes", "executed", "current_outputs")  # the fields of the executor's messages that list node ids
+NODE_LISTS = ("nodes", "executed", "current_outputs")  # These fields of the executor's messages list node ids.
 
 
 class FollowedPrompt:

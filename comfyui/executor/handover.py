@@ -26,7 +26,7 @@ from ..workers.hardware import claims
 
 MAX_ATTEMPTS = 3  # A failed handover is repeated by later prompts, which do not wait for it.
 MAX_OUTPUT_DEPTH = 8  # A conditioning holds the weights of its ControlNet at depth 6.
-PATCHER_ATTRIBUTES = ("patcher", "model_patcher", "control_model_wrapped")  # Of a part, a guider and a ControlNet.
+PATCHER_ATTRIBUTES = ("patcher", "model_patcher", "control_model_wrapped")  # A part, a guider or a ControlNet has one.
 
 
 class Handover:

@@ -25,7 +25,7 @@ from .driver.dispatcher import Dispatcher
 
 log = logging.getLogger("distorch")
 
-INTERRUPT_SECONDS = 0.02  # Between two checks for an interrupt while ComfyUI waits for a job.
+INTERRUPT_SECONDS = 0.02  # ComfyUI checks for an interrupt this often while it waits for a job.
 
 
 class Miss(Exception):

@@ -27,7 +27,8 @@ from .running import RunningPrompt
 if TYPE_CHECKING:
     from .driver.dispatcher import Dispatcher
 
-MAX_SPOT_CHECK_BYTES = 256 << 20  # Of a reference. A complete one may be as large as the results of a job.
+# It limits a spot check's reference. A complete one may be as large as a job's results.
+MAX_SPOT_CHECK_BYTES = 256 << 20
 # A spot check compares these besides the samplers. Other nodes may turn rounding into any difference.
 CODERS = ("CLIPTextEncode", "VAEDecode", "VAEDecodeTiled")
 

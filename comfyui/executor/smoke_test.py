@@ -60,7 +60,7 @@ log = logging.getLogger("distorch")
 STEP_SECONDS = 30.0  # An idle ComfyUI may first collect its garbage.
 CANCEL_SECONDS = 5.0  # The user's next prompt waits this long if Cancel is lost.
 POLL_SECONDS = 0.02
-MAX_ATTEMPTS = 5  # Of a step whose prompt the user cancels.
+MAX_ATTEMPTS = 5  # A step is tried this often if the user cancels its prompt.
 EXECUTOR_SOURCES = ("comfyui_version.py", "main.py", "server.py", "execution.py", "comfy_execution/*.py")
 
 

@@ -21,7 +21,7 @@ from ..prompts.plan import Mode, Plan, replace_loader
 from ..scheduler.actions import Placement
 
 GPU_INPUT = "distorch_gpu"  # No node gets this input. It only changes a key in ComfyUI's cache.
-STUB: Node = {"class_type": "EmptyImage", "inputs": {}}  # an unconnected node that only has a key
+STUB: Node = {"class_type": "EmptyImage", "inputs": {}}  # This unconnected node only holds a cache key.
 
 
 @dataclasses.dataclass(frozen=True)

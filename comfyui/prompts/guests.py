@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Divides a job's nodes between a guest child on another PC and a child on this one. It imports nothing of ComfyUI.
+"""Divides a job's nodes between a guest on another PC and a child on this one. It imports nothing of ComfyUI.
 
 Every guest runs the listed classes, but has neither the input files nor the node packs of this PC. So this PC computes
 all data that depends on another class. It also computes the data that follows from that, which another CPU may round

@@ -3,7 +3,7 @@
 
 """Plans a job that names files which only another PC has. It imports nothing of ComfyUI.
 
-A guest child on that PC runs the nodes that load them. ComfyUI skips those nodes and gets proxies for their objects,
+A guest on that PC runs the nodes that load them. ComfyUI skips those nodes and gets proxies for their objects,
 so it also adopts each node that receives one.
 """
 

@@ -48,7 +48,7 @@ class NodeClass:
     outputs: tuple[str, ...]  # types
     obstacle: str = ""  # why no child may run it; completes a sentence that begins with the node
     is_pure: bool = False  # it has no side effects, so ComfyUI may run it early or twice
-    is_for_guests: bool = False  # every other PC accepts it in a direct job
+    is_for_guests: bool = False  # Every other PC accepts it in a job.
     is_for_confined_guests: bool = False  # A PC that confines native reads accepts it.
     is_for_consenting_guests: bool = False  # A PC accepts it if its owner has allowed all installed nodes.
     is_builtin: bool = False  # It belongs to ComfyUI or to this pack.
@@ -63,7 +63,7 @@ class NodeClass:
 
 
 class MissingFile(NamedTuple):
-    """A file that a prompt names, that ComfyUI lacks, and that a guest child can load on its own PC."""
+    """A file that a prompt names, that ComfyUI lacks, and that a guest can load on its own PC."""
 
     name: str  # As the prompt has it.
     is_embedding: bool

@@ -149,33 +149,33 @@ class StartChild(Action):
 class StopChild(Action):
     child: int
     reason: str
-    frees_gpu: bool = False  # It is a direct child, whose memory the GPU's next owner needs.
+    frees_gpu: bool = False  # It is a child, whose memory the GPU's next owner needs.
 
 
 @dataclass(frozen=True)
 class UnloadChild(Action):
-    """Has a direct child drop its models and its cache after its present job. It answers with ChildUnloaded."""
+    """Has a worker drop its models and its cache after its present job. It answers with ChildUnloaded."""
 
     child: int
 
 
 @dataclass(frozen=True)
 class UnloadGuest(Action):
-    """Does the same for a guest child."""
+    """Does the same for a guest."""
 
     gpu: str
 
 
 @dataclass(frozen=True)
 class ReleaseGuest(Action):
-    """Has a guest child unload, and leave its GPU to the agent. GuestUnloaded or GuestClosed follows."""
+    """Has a guest unload, and leave its GPU to the agent. GuestUnloaded or GuestClosed follows."""
 
     gpu: str
 
 
 @dataclass(frozen=True)
 class StartStandbyGuest(Action):
-    """Starts a guest child beside the agent's models. Its first job's driver has those leave."""
+    """Starts a guest beside the agent's models. Its first job's driver has those leave."""
 
     gpu: str
     device: str
@@ -183,7 +183,7 @@ class StartStandbyGuest(Action):
 
 @dataclass(frozen=True)
 class CloseGuest(Action):
-    """Ends the guest child on another PC's GPU, if there is one. A job's driver starts it."""
+    """Ends the guest on another PC's GPU, if there is one. A job's driver starts it."""
 
     gpu: str
 
@@ -229,7 +229,7 @@ class FailCheck(Action):
 
 @dataclass(frozen=True)
 class SharePinnedRAM(Action):
-    """Divides ComfyUI's limit for pinned RAM between ComfyUI and the direct children that hold models."""
+    """Divides ComfyUI's limit for pinned RAM between ComfyUI and the children that hold models."""
 
     children: int
 

@@ -178,7 +178,7 @@ class ChildExited(Event):
 
 @dataclass(frozen=True)
 class ChildUnloaded(Event):
-    """A direct child has dropped its models and its cache, and still holds this memory."""
+    """A worker has dropped its models and its cache, and still holds this memory."""
 
     child: int
     gpu_bytes: int = 0  # Without its CUDA context.
@@ -187,7 +187,7 @@ class ChildUnloaded(Event):
 
 @dataclass(frozen=True)
 class GuestUnloaded(Event):
-    """The same for a guest child, which is now on standby."""
+    """The same for a guest, which is now on standby."""
 
     gpu: str
     gpu_bytes: int = 0
@@ -196,7 +196,7 @@ class GuestUnloaded(Event):
 
 @dataclass(frozen=True)
 class GuestRefused(Event):
-    """A guest child cannot start, or has other code than this PC."""
+    """A guest cannot start, or has other code than this PC."""
 
     gpu: str
     reason: str  # A clause.
@@ -223,7 +223,7 @@ class ReferenceMade(Event):
 
 @dataclass(frozen=True)
 class GuestClosed(Event):
-    """A guest child has ended, with its models. The next job starts another one."""
+    """A guest has ended, with its models. The next job starts another one."""
 
     gpu: str
 
@@ -371,12 +371,12 @@ class TurnPlaced(Event):
 
 @dataclass(frozen=True)
 class GPUsAwaited(Event):
-    """Asks whether the direct children have released the GPUs that the prompt's agents use. The reply is a Decision."""
+    """Asks whether the workers have released the GPUs that the prompt's agents use. The reply is a Decision."""
 
 
 @dataclass(frozen=True)
 class RAMNeeded(Event):
-    """ComfyUI is about to load a model of which a GPU's direct child has the only copy that fits into the RAM."""
+    """ComfyUI is about to load a model of which a GPU's child has the only copy that fits into the RAM."""
 
     gpu: str
 

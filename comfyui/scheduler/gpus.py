@@ -51,10 +51,10 @@ class GPU:
     free_bytes: int = 0  # No plan has reserved this memory, but other programs may hold it.
     is_full: bool = False  # Other programs hold memory that a model needs.
     lost_cause: str = ""  # Why its agent cannot open it.
-    is_claimed: bool = False  # ComfyUI's workflows use it as a further GPU. At most a direct child may use it too.
+    is_claimed: bool = False  # ComfyUI's workflows use it as a further GPU. At most a child may use it too.
     is_duplicate: bool = False  # Another agent of its PC lists it too.
     uuid: str = ""  # It is set if a child can open this GPU. A GPU without a UUID has its device's name here.
-    accepts_guests: bool = False  # It is in another PC, whose agent starts a guest child for direct jobs.
+    accepts_guests: bool = False  # It is in another PC, whose agent starts a guest for jobs.
     confines_guests: bool = False  # Its guest's reads are limited, so that guest also runs unlisted nodes.
     allows_all_nodes: bool = False  # Its owner lets its guest run the nodes of all installed packs.
     direct_obstacle: str = NO_COMFYUI  # A clause on why it has no worker, with the fix.

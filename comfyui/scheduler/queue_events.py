@@ -19,7 +19,7 @@ from .timing.forecast import HERE
 from .workers import child_events, jobs, preloads
 from .workers.job import Job, Purpose
 
-MAX_WARM_UP_SECONDS = 3600.0  # For a PC to copy and load a workflow's files.
+MAX_WARM_UP_SECONDS = 3600.0  # A PC has this long to copy and load a workflow's files.
 
 
 def configure(state: State, event: events.SettingsRead) -> None:

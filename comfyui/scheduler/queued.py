@@ -21,8 +21,8 @@ from .timing.pace import Pace
 from .workers.job import Job
 
 # These are keys of a prompt's extra_data.
-RUN_ON_KEY = "distorch_run_on"  # The other GPU that must compute the prompt.
-CHECK_KEY = "distorch_check"  # For Check with my workflow: the unknown node classes that it may repeat.
+RUN_ON_KEY = "distorch_run_on"  # It names the other GPU that must compute the prompt.
+CHECK_KEY = "distorch_check"  # It lists the unknown node classes that Check with my workflow may repeat.
 INSTANT_SECONDS = 1.5  # Run (Instant) queues the next prompt within this time after the last one's end.
 EVERY_GPU = TOGETHER  # The run_on of such a check, which is neither sampled ahead nor shared.
 
@@ -145,7 +145,7 @@ class Running:
     has_had_chosen_job: bool = False
     has_repeated_job: bool = False  # Its first job was interrupted, and ComfyUI cannot compute it.
     has_given_up_gpu: bool = False  # ComfyUI computes it instead of the GPU of its route or of Run on.
-    chosen_obstacle: str = ""  # A clause on why that GPU's direct child cannot compute this one prompt.
+    chosen_obstacle: str = ""  # A clause on why that GPU's worker cannot compute this one prompt.
     miss_reason: str = ""  # It completes "because of", if its job has differed from this prompt.
     is_repetition: bool = False  # ComfyUI's cache has its samplers from the previous prompt.
     is_new_workflow: bool = False  # The previous prompt with a sampler was of another kind.

@@ -14,7 +14,7 @@ from .placement.routes import Engine
 
 MAX_RECORDS = 100
 COMFYUI = ""
-CLUSTER = "the cluster"  # the coordinator has chosen the GPUs
+CLUSTER = "the cluster"  # It means that the coordinator has chosen the GPUs.
 
 
 class Sampling(NamedTuple):

@@ -83,7 +83,7 @@ class State:
         self.epoch = 0  # A child drops its cache when this changes.
         self.next_review = 0.0  # See choices.REVIEW_SECONDS.
         self.shortage = ""  # A clause on why no further child can start.
-        self.has_yielded_ram = False  # A direct child has ended for ComfyUI's sake, and no prompt has needed one since.
+        self.has_yielded_ram = False  # A child has ended for ComfyUI's sake, and no prompt has needed one since.
         self.pinning_children = 0  # See actions.SharePinnedRAM.
 
         # These are learned from prompts and jobs.

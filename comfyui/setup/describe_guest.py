@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Starts distorch's own ComfyUI once, without a port, so that the pack describes it for guest children.
+"""Starts distorch's own ComfyUI once, without a port, so that the pack describes it for guests.
 
 Usage: python -I describe_guest.py MAIN [FLAGS], where MAIN is ComfyUI's main.py. Only the installer runs it.
 """

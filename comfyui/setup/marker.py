@@ -17,8 +17,8 @@ from ..cluster.endpoint import confirmed_line
 from ..comfy_internals.host import migration, private_file
 
 FILE = "distorch-setup.json"
-GUEST_FILE = "distorch-guest.json"  # describes this ComfyUI to the guest children that its agent starts
-KERNELS_FOLDER = "distorch-kernels"  # has the kernels that direct children have compiled
+GUEST_FILE = "distorch-guest.json"  # describes this ComfyUI to the guests that its agent starts
+KERNELS_FOLDER = "distorch-kernels"  # has the kernels that children have compiled
 # Other layers write these files.
 RESULT_FILES = (
     "distorch-checks.json",

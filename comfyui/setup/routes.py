@@ -121,7 +121,7 @@ def describe_comfyui() -> dict[str, Any]:
 
 
 def build_guest_command() -> list[str]:
-    """Returns the command with which this PC's agent starts a guest child, also while ComfyUI is not running."""
+    """Returns the command with which this PC's agent starts a guest, also while ComfyUI is not running."""
     pack = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
     program = os.path.join(pack, "lookahead", "child", "program.py")
     flags = ["-B", "-s"] if sys.flags.no_user_site else ["-B"]

@@ -23,7 +23,7 @@ import torch
 INTERRUPT_SECONDS = 0.1  # A GPU finishes the work that has been issued.
 BASE = Path(folder_paths.base_path)
 IS_CHILD = bool(os.environ.get("DISTORCH_LOOKAHEAD_CHILD"))
-SELECTED_UUID = os.environ.get("CUDA_VISIBLE_DEVICES", "").removeprefix("GPU-")  # of a direct child
+SELECTED_UUID = os.environ.get("CUDA_VISIBLE_DEVICES", "").removeprefix("GPU-")  # of a child
 
 
 def log(event: str, detail: object) -> None:

@@ -12,7 +12,7 @@ Its ram_bytes, unless that is 0, is the RAM that ComfyUI's process sees. With di
 lora_seconds, loading takes time, in ComfyUI and in each child. With splits_guidance, ComfyUI's node MultiGPU CFG Split
 also finds the PC's next GPU.
 A guest child on another PC gets that PC in the variable EVENING_GUEST_PC.
-local-gpu.txt gets a line for each read, load, trace, call, forward and out-of-memory error, except from a direct child,
+local-gpu.txt gets a line for each read, load, trace, call, forward and out-of-memory error, except from a child,
 which cannot write it.
 """
 
@@ -109,7 +109,7 @@ def compute_checksum(values: list[Any]) -> int:
 
 
 def draw_values(traced: torch.Tensor, generator: numpy.random.Generator) -> torch.Tensor:
-    """Uses NumPy, because a direct child would take a draw from a PyTorch generator for a sampler's noise."""
+    """Uses NumPy, because a child would take a draw from a PyTorch generator for a sampler's noise."""
     if not traced.is_floating_point():
         return torch.ones(traced.shape, dtype=traced.dtype)  # an attention mask
     result = torch.zeros(traced.shape, dtype=traced.dtype)

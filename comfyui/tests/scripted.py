@@ -41,7 +41,7 @@ def make_gpu(name="attic", driver="580.1", version="0.2", **fields):
     return GPU(name, Identity(name, "RTX 3060", driver, version), excludes=("den",), **fields)
 
 
-SECOND_GPU = make_gpu(is_local=True, uuid="second", device="cuda:1")  # It has a direct child instead of a guest.
+SECOND_GPU = make_gpu(is_local=True, uuid="second", device="cuda:1")  # It has a child instead of a guest.
 
 
 def make_household(*names):

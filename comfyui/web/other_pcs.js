@@ -288,7 +288,7 @@ app.registerExtension({
     },
     {
       id: "distorch.directJobs",
-      category: ["distorch", "Queue", "Direct jobs"],
+      category: ["distorch", "Queue", "Jobs"],
       name: "Run ComfyUI's own code on other GPUs",
       type: "boolean",
       defaultValue: true,

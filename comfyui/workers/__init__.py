@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Runs jobs with ComfyUI's own code on other GPUs. docs/design/direct-jobs.md describes the behaviour.
+"""Runs jobs with ComfyUI's own code on other GPUs. docs/design/prompts.md describes the behaviour.
 
 A worker is a confined child process on this PC, or a guest on another one.
 

@@ -23,7 +23,7 @@ from .protocol import messages
 
 FOLDERS = ("input", "output", "user")
 DEFAULTS = Settings()
-GPU_FOLDER_CHARACTERS = 8  # Of a UUID. Paths in the kernel cache come close to Windows' limit.
+GPU_FOLDER_CHARACTERS = 8  # A UUID is cut to this length, because paths in the kernel cache are near Windows' limit.
 
 
 def read(previous: Settings = DEFAULTS) -> Settings:

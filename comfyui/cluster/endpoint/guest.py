@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The calls of direct jobs on another PC: the stream to a guest child, and the supply of model files.
+"""The calls for a job on another PC: the stream to a guest, and the supply of model files.
 
 docs/reference/endpoint.md describes the frames and the error codes.
 """
@@ -34,7 +34,7 @@ Selector = getattr(selectors, "PollSelector", selectors.SelectSelector)
 
 
 class Stream:
-    """A connection to a guest child. One thread may use reader while another uses writer.
+    """A connection to a guest. One thread may use reader while another uses writer.
 
     reader ends when the stream does. writer then raises OSError. Closing either of them leaves the stream open.
     """
@@ -112,7 +112,7 @@ class _Writer(io.RawIOBase):
 
 
 def open_stream(client: Client, node: str, device: str, is_standby: bool = False) -> Stream:
-    """Starts a guest child on a node's device, such as cuda:0. It raises ClusterError.
+    """Starts a guest on a node's device, such as cuda:0. It raises ClusterError.
 
     A child on standby leaves the node's models there. They must have left before the second frame is sent.
     """

@@ -1,9 +1,9 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Remembers the files in the model folders of the PCs that allow this PC's direct jobs.
+"""Remembers the files in the model folders of the PCs that allow this PC's jobs.
 
-A guest child on such a PC can load an *offered file* there, also if distorch's agent cannot read it.
+A guest on such a PC can load an *offered file* there, also if distorch's agent cannot read it.
 """
 
 from __future__ import annotations

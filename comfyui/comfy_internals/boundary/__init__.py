@@ -44,7 +44,7 @@ def check() -> None:
 
 
 def _list_dependents(entry: Entry) -> list[Feature]:
-    """Direct jobs use the names of the cluster's models too, except the private methods that those override."""
+    """Jobs use the names of the cluster's models too, except the private methods that those override."""
     is_private_override = entry.use is Use.OVERRIDDEN and entry.name.rpartition(".")[2].startswith("_")
     is_shared = entry.feature is Feature.MODELS and not is_private_override
     return [entry.feature, Feature.LOOKAHEAD] if is_shared else [entry.feature]

@@ -38,7 +38,7 @@ _PROMPT_SERVER = "server:PromptServer"
 _WRAPPERS = "comfy.patcher_extension:WrappersMP"
 _AT_START = "the pack's start or its tab needs it"
 _IN_NODE = "a node of the pack uses it"
-_WEIGHT_COPIES = "a direct child leaves ComfyUI the RAM for its copies of weights"
+_WEIGHT_COPIES = "a child leaves ComfyUI the RAM for its copies of weights"
 _CHILD_START = "a child starts as ComfyUI does"
 _CHILD_PACKS = "a child imports packs as ComfyUI does"
 _OVERLAY = "the executor has the user's prompt, and follows the rewritten one"
@@ -231,7 +231,7 @@ _SWITCH_HOOKS = [
     *declare(Feature.LOOKAHEAD, Use.OVERRIDDEN, _OVERLAY, "execution:IsChangedCache", ".dynprompt"),
     *declare(Feature.LOOKAHEAD, Use.REPLACED, "a child saves into its scratch folder", "folder_paths",
         "get_save_image_path(filename_prefix, output_dir, ...)"),
-    *declare(Feature.LOOKAHEAD, Use.REPLACED, "ComfyUI and its direct children share it", _MANAGEMENT,
+    *declare(Feature.LOOKAHEAD, Use.REPLACED, "ComfyUI and its children share it", _MANAGEMENT,
         "MAX_PINNED_MEMORY optional"),
     *declare(Feature.LOOKAHEAD, Use.REPLACED, _WEIGHT_COPIES, _MANAGEMENT, "ensure_pin_budget(size, ...) optional"),
     *declare(Feature.LOOKAHEAD, Use.READ, _WEIGHT_COPIES, _MANAGEMENT, "loaded_models()",
@@ -242,7 +242,7 @@ _SWITCH_HOOKS = [
     *declare(Feature.LOOKAHEAD, Use.READ, _WEIGHT_COPIES, "comfy.model_patcher", ".loaded_ram_size optional"),
     *declare(Feature.LOOKAHEAD, Use.OVERRIDDEN, "other threads may use the GPU of an idle ComfyUI",
         "execution:PromptQueue", "get(...)"),
-    *declare(Feature.LOOKAHEAD, Use.REPLACED, "a direct child notices a fallback to any method for tiles",
+    *declare(Feature.LOOKAHEAD, Use.REPLACED, "a worker notices a fallback to any method for tiles",
         "comfy.sd:VAE", "decode_tiled_(...) optional", "encode_tiled_(...) optional"),
     *declare(Feature.LOOKAHEAD, Use.REPLACED, "a guest child sees only the files of its job", "folder_paths",
         "get_filename_list(folder_name)", "get_full_path(folder_name, filename)"),
@@ -257,14 +257,14 @@ _SWITCH_HOOKS = [
     *declare(Feature.LOOKAHEAD, Use.READ, "such a wrapper keeps context windows from overlapping", _WRAPPERS,
         "CALC_COND_BATCH"),
     *declare(Feature.LOOKAHEAD, Use.REPLACED, "a guest child reads no pickle", "torch", "load optional"),
-    *declare(Feature.LOOKAHEAD, Use.REPLACED, "a direct child begins with ComfyUI's setting",
+    *declare(Feature.LOOKAHEAD, Use.REPLACED, "a worker begins with ComfyUI's setting",
         "torch.backends.cuda:matmul", "allow_fp16_accumulation optional"),
-    *declare(Feature.LOOKAHEAD, Use.REPLACED, "a direct child observes its nodes", "torch", "manual_seed optional"),
-    *declare(Feature.LOOKAHEAD, Use.REPLACED, "a direct child observes its nodes", "torch.cuda",
+    *declare(Feature.LOOKAHEAD, Use.REPLACED, "a worker observes its nodes", "torch", "manual_seed optional"),
+    *declare(Feature.LOOKAHEAD, Use.REPLACED, "a worker observes its nodes", "torch.cuda",
         "reset_peak_memory_stats optional"),
-    *declare(Feature.LOOKAHEAD, Use.REPLACED, "a direct child observes its nodes", "torch.xpu",
+    *declare(Feature.LOOKAHEAD, Use.REPLACED, "a worker observes its nodes", "torch.xpu",
         "reset_peak_memory_stats optional"),
-    *declare(Feature.LOOKAHEAD, Use.READ, "a direct child tests it", "comfy.ldm.modules.attention",
+    *declare(Feature.LOOKAHEAD, Use.READ, "a worker tests it", "comfy.ldm.modules.attention",
         "optimized_attention(...)"),
     *declare(Feature.LOOKAHEAD, Use.READ, "the built-in check covers the types that a GPU computes in", _MANAGEMENT,
         "unet_manual_cast(weight_dtype, inference_device, ...)", "supports_fp8_compute(device=)"),

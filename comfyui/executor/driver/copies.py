@@ -17,7 +17,7 @@ from ...errors import ClusterError
 from ...scheduler.gpus import find_node
 from ...scheduler.view.activities import Copy
 
-READ_SECONDS = 2.0  # between two readings of the progress
+READ_SECONDS = 2.0  # The progress is read this often.
 TIMEOUT_SECONDS = 5.0
 
 

@@ -61,7 +61,7 @@ QUESTIONS = (
     events.GPUsAwaited,
     events.AnswerMissing,
 )
-ROUTE_SECONDS = 0.05  # Between two questions about a route, unless an event comes first.
+ROUTE_SECONDS = 0.05  # The core is asked for a route this often, unless an event comes first.
 
 
 class Dispatcher:

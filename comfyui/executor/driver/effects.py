@@ -36,7 +36,7 @@ from .task_thread import TaskThread
 log = logging.getLogger("distorch")
 
 FREE_SECONDS = 10.0
-POLL_SECONDS = 0.02  # Between two questions while a child releases its models.
+POLL_SECONDS = 0.02  # The core is asked this often while a worker releases its models.
 
 
 class Effects:
@@ -64,7 +64,7 @@ class Effects:
         self._read_usage = read_usage
         self._queue = queue
         self._checks = checks
-        self._gpus_freed = threading.Event()  # It is set when all direct children that had to end have done so.
+        self._gpus_freed = threading.Event()  # It is set when all workers that had to end have done so.
         self._gpus_freed.set()
         self._actions = TaskThread("distorch-lookahead-actions", lambda: post(events.DriverFailed()))
         self._requests = TaskThread("distorch-lookahead-requests")
@@ -89,7 +89,7 @@ class Effects:
             self._actions.submit(self._gpus_freed.set)
 
     def await_freed_gpus(self) -> None:
-        """Waits until the direct children have released the running prompt's GPUs, or have ended if they had to."""
+        """Waits until the workers have released the running prompt's GPUs, or have ended if they had to."""
         while any(getattr(reply, "choice", None) is actions.Choice.WAIT for reply in self._post(events.GPUsAwaited())):
             with self.budget.execution_thread.waiting():  # A cancelled job may still wait for noise.
                 time.sleep(POLL_SECONDS)

@@ -27,7 +27,7 @@ from . import menu_folders
 
 log = logging.getLogger("distorch")
 
-REFRESH_SECONDS = 10.0  # Between two readings of the cluster's files.
+REFRESH_SECONDS = 10.0  # The cluster's files are read this often.
 MIN_REFRESH_SECONDS = 2.0  # The same while ComfyUI reads its menus.
 OWN = "Distorch"  # These node classes list the cluster's files by themselves.
 

@@ -11,7 +11,7 @@ from ...comfy_internals.host.json_file import JsonFile
 from ...scheduler.timing.times import MAX_SERIES, Key, StoredTimes
 
 FILE = JsonFile("distorch-gpu-times.json", "the GPUs' times")
-MAX_VALUE = 1e6  # In seconds, or as a ratio.
+MAX_VALUE = 1e6  # It limits both stored seconds and stored ratios.
 
 
 def read() -> StoredTimes:

@@ -37,7 +37,7 @@ from .way import Way
 
 log = logging.getLogger("distorch")
 
-ASK_SECONDS = 3.0  # For the cluster to answer before a prompt begins without it.
+ASK_SECONDS = 3.0  # A prompt begins without the cluster if that does not answer within this time.
 
 T = TypeVar("T")
 KeptFiles = Collection[frozenset[str]]  # See actions.Placed.

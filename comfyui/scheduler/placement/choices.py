@@ -19,7 +19,7 @@ from ..workers.job import Purpose
 from . import outlook
 from .schedule import Schedule
 
-REVIEW_SECONDS = 2.0  # Between two searches for late jobs while all GPUs are busy.
+REVIEW_SECONDS = 2.0  # The search for late jobs runs this often while all GPUs are busy.
 MAX_ANSWER_BYTES = 4 << 30  # No job starts while all jobs together have as much.
 
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 
 class Partner(NamedTuple):
-    """Another GPU whose direct child or guest computes some rows of each of ComfyUI's steps."""
+    """Another GPU whose child or guest computes some rows of each of ComfyUI's steps."""
 
     gpu: str
     key: str  # Its GPU.key.

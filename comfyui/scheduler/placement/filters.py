@@ -3,7 +3,7 @@
 
 """Decides why a GPU is refused a prompt. Each filter returns a typed reason, or None if it has no objection.
 
-A job runs only on a *worker*: a direct child in ComfyUI's PC, or a guest in another PC. An agent computes only a split
+A job runs only on a *worker*: a child in ComfyUI's PC, or a guest in another PC. An agent computes only a split
 model. A *backend* is either of them. Household.usable has left out the absent and the excluded GPUs before.
 """
 

@@ -27,7 +27,7 @@ DIGEST_CHARACTERS = 16
 # ComfyUI has shared its steps. The groups are the partner's percent, = for an equal GPU or / for another, and its key.
 PARTNER_KEY = re.compile(r"\+([1-9][0-9]?)([=/])(.+)", re.DOTALL)
 PARTNER_NAME = f"{name_place(HERE)} with "
-STAMP_KEY = "distorch_samplings"  # In the field extra of a saved workflow.
+STAMP_KEY = "distorch_samplings"  # It is a key in the field extra of a saved workflow.
 
 
 class Origin(NamedTuple):

@@ -21,7 +21,7 @@ from . import origins
 from .origins import Origin, Origins
 from .routes import Cause, Engine, Pin
 
-MAX_NAME_CHARACTERS = 100  # Of a chosen GPU's name, which comes from the settings.
+MAX_NAME_CHARACTERS = 100  # It limits a chosen GPU's name, which comes from the settings.
 
 
 class Finding(NamedTuple):

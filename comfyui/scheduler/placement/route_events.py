@@ -26,9 +26,9 @@ from .routes import Cause, Engine, Route, Situation
 
 # A prompt's route waits at most so long for each of these.
 ESTIMATE_SECONDS = 1.0
-NEED_SECONDS = 10.0  # For estimates, if ComfyUI cannot compute the prompt anyway.
-QUEUE_SECONDS = 0.3  # For the rest of a queue that no client has announced, before the GPUs change their owners.
-LISTING_SECONDS = 15.0  # For the GPU that had its workflow or its image, once, soon after ComfyUI's start.
+NEED_SECONDS = 10.0  # It replaces ESTIMATE_SECONDS if ComfyUI cannot compute the prompt anyway.
+QUEUE_SECONDS = 0.3  # The rest of an unannounced queue may arrive before the GPUs change their owners.
+LISTING_SECONDS = 15.0  # Soon after ComfyUI's start, one prompt waits for its earlier GPU to be listed.
 STARTUP_SECONDS = 60.0
 SAVE_SECONDS = 60.0  # The origins are stored this often during a queue.
 PLANNED_PROMPTS = 4  # So many queued prompts get their estimates before their turn.

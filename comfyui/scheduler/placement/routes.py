@@ -19,12 +19,12 @@ from ..timing.estimates import TOGETHER
 from ..timing.forecast import HERE
 from .division import Partner
 
-MIN_SPEEDUP = 1.25  # Of another GPU.
-MIN_SHARED_SPEEDUP = 1.3  # Of shared steps, and of all GPUs together.
-MIN_VIDEO_SPEEDUP = 1.15  # Of all GPUs together with Engine.VIDEO, if that saves MIN_VIDEO_SAVED_SECONDS.
+MIN_SPEEDUP = 1.25  # Another GPU must be this much faster than ComfyUI's.
+MIN_SHARED_SPEEDUP = 1.3  # Shared steps and all GPUs together need this gain.
+MIN_VIDEO_SPEEDUP = 1.15  # It suffices for Engine.VIDEO if that saves MIN_VIDEO_SAVED_SECONDS.
 MIN_VIDEO_SAVED_SECONDS = 10.0
-MIN_QUEUE_SPEEDUP = 2.0  # Of another GPU for a queue's first prompt, during which ComfyUI's GPU is idle.
-MAX_QUEUE_SPEEDUP = 4.0  # From this on, that idle time costs so little that the early first image is worth it.
+MIN_QUEUE_SPEEDUP = 2.0  # A queue's first prompt needs this gain to move, because ComfyUI's GPU is then idle.
+MAX_QUEUE_SPEEDUP = 4.0  # This gain always suffices, because an early first image is worth that idle time.
 MIN_SAVED_SECONDS = 1.0
 MAX_REPAYING_PROMPTS = 3  # The setup of all GPUs together must be repaid within so many prompts.
 

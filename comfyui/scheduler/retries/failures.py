@@ -18,16 +18,16 @@ MAX_FRAMES = 40
 MAX_ERROR_CHARACTERS = 2000
 
 # The stages on ComfyUI's PC. Those on the cluster are in endpoint/faults.py.
-START = "start"  # of ComfyUI in a child
-GPU = "gpu"  # a direct child opens its GPU
-PACK = "pack"  # a child imports a node pack
-PROCESS = "process"  # a child crashes or hangs
+START = "start"  # ComfyUI starts in a worker.
+GPU = "gpu"  # A worker opens its GPU.
+PACK = "pack"  # A worker imports a node pack.
+PROCESS = "process"  # A worker crashes or hangs.
 STALL = "stall"  # A job is silent for much longer than forecast, and its child has not been ended.
-CHILD_MEMORY = "child_memory"  # a worker allocates memory
-TEST = "test"  # the smoke test runs
-PREPARE = "prepare"  # ComfyUI prepares a job
-NODE = "node"  # a node runs in a child
-ADOPTION = "adoption"  # ComfyUI compares a job's nodes with its own
+CHILD_MEMORY = "child_memory"  # A worker allocates memory.
+TEST = "test"  # The smoke test runs.
+PREPARE = "prepare"  # ComfyUI prepares a job.
+NODE = "node"  # A node runs in a worker.
+ADOPTION = "adoption"  # ComfyUI compares a job's nodes with its own.
 # These stages depend on one workflow, and their errors may quote its prompt.
 WORKFLOW_STAGES = (PREPARE, NODE)
 # These stages of the cluster say nothing about the work itself.

@@ -30,8 +30,8 @@ UNTIMED_SECONDS = 600.0  # A fixed GPU gets this much more time for a phase that
 INACTIVE_SECONDS = 60.0  # An overdue child hangs if it has used no CPU time, or sent no heartbeat, for so long.
 MIN_CPU_SECONDS = 0.1  # A child counts as inactive until it has used this much further CPU time.
 MAX_READING_SECONDS = 30.0  # A longer time between two readings of a child's status may be a sleep of this PC.
-RELEASE_SECONDS = 10.0  # For a child to free its GPU.
-GUEST_START_SECONDS = 600.0  # For a guest to start ComfyUI and import all its packs.
+RELEASE_SECONDS = 10.0  # A worker has this long to free its GPU.
+GUEST_START_SECONDS = 600.0  # A guest has this long to start ComfyUI and import all its packs.
 LIMITS = {  # The seconds within which a child must send a message.
     Awaited.READINESS: 300.0,
     Awaited.IMPORT: 120.0,

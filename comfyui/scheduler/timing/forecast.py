@@ -33,10 +33,10 @@ TRUST_SECONDS = 300.0  # After this time, a GPU that seems too slow is measured 
 # These quantities are kept for a model with a size.
 STEP = "step"
 HEAD = "head"
-PAUSE = "pause"  # Between two samplers.
+PAUSE = "pause"  # It is the time between two samplers.
 TAIL = "tail"
-TOTAL = "total"  # Of a prompt with loaded models, from its turn to its end.
-ADOPTION = "adoption"  # ComfyUI's time for a prompt with a finished job.
+TOTAL = "total"  # It is the time of a prompt with loaded models, from its turn to its end.
+ADOPTION = "adoption"  # It is ComfyUI's time for a prompt with a finished job.
 # These are kept for a model, and the first two also for ANY_WORK.
 SLOWDOWN = "slowdown"  # A GPU's step divided by ComfyUI's.
 CORRECTION = "correction"  # A measured prompt divided by the coordinator's estimate.

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from ...gain.steps import StepTimer
 from ...prompts.plan import Plan
 
-MIN_TIMED_STEPS = 2  # From so many on, one slow step cannot decide the median.
+MIN_TIMED_STEPS = 2  # With so many steps, a single slow one cannot decide the median.
 
 
 class Change(enum.IntEnum):

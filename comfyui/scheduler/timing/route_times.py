@@ -25,21 +25,21 @@ from .forecast import ANY_WORK, CORRECTION, HERE, TOTAL, name_models
 from .pace import Change, Loaded
 from .times import Key, Series
 
-CHILD_START_SECONDS = 20.0  # A direct child starts like ComfyUI. This is a guess.
+CHILD_START_SECONDS = 20.0  # A worker starts like ComfyUI. This is a guess.
 REQUEST_SECONDS = 60.0  # After this time, a request for estimates counts as lost.
-RETRY_SECONDS = 5.0  # Between two requests that give no estimates.
+RETRY_SECONDS = 5.0  # A request that gives no estimates is repeated after this time.
 QUICK_SECONDS = 1.0  # A coordinator that fails more slowly hangs, so no prompt waits for the next request.
 REFRESH_SECONDS = 60.0  # Copies and free memory change, so older estimates are read again at the next prompt.
 DOUBT_SECONDS = 600.0  # ComfyUI's GPU gets a second try this long after a single slow or failed prompt.
 TOTAL_SAMPLES = 2
-SHARED_SAMPLES = 6  # Of the total of all GPUs together, whose mean counts.
+SHARED_SAMPLES = 6  # The total of all GPUs together is the mean of so many measurements.
 CORRECTION_SAMPLES = 3
 
 # These quantities are kept for a model with a size.
-SLOW_COUNT = "slow prompts"  # Of ComfyUI, in a row. They took much longer than estimated.
-MEMORY_COUNT = "prompts out of memory"  # The same.
+SLOW_COUNT = "slow prompts"  # It counts ComfyUI's consecutive prompts that took much longer than estimated.
+MEMORY_COUNT = "prompts out of memory"  # It counts its consecutive prompts that ran out of memory.
 FORWARDS = "forwards per step"
-MIXED_TOTAL = "total with any numerics"  # Of Engine.MIXED. Automatic must not take it for another engine's time.
+MIXED_TOTAL = "total with any numerics"  # Automatic must not take Engine.MIXED's time for another engine's.
 
 
 def unshare(plan: Plan) -> Plan:

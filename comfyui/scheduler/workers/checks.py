@@ -25,7 +25,7 @@ from ..state import State
 from . import jobs
 from .job import Job, Phase, Purpose, Reference
 
-SPOT_CHECK_SECONDS = 3600.0  # For a PC to copy and load a workflow's files, and make its first steps.
+SPOT_CHECK_SECONDS = 3600.0  # A PC has this long to copy and load a workflow's files, and to make its first steps.
 
 
 def list_gpus(state: State) -> tuple[GPU, ...]:

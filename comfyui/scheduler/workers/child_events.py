@@ -18,7 +18,7 @@ from . import checks, jobs, preloads
 from .job import Job, Phase, Purpose
 from .pool import Child, Loss
 
-MAX_ERROR_CHARACTERS = 300  # In a sentence. The job's failure has the whole error.
+MAX_ERROR_CHARACTERS = 300  # It limits an error within a sentence. The job's failure has the whole error.
 UNDELIVERED = failures.Failure("connection", Reason.RESULT_LOST(), "")
 
 

@@ -67,7 +67,7 @@ def _could_serve(state: State, gpu: str) -> bool:
 
 
 def yield_ram(state: State, tick: events.Tick) -> None:
-    """Ends the idle direct children if a single prompt or another program lacks RAM.
+    """Ends the idle children if a single prompt or another program lacks RAM.
 
     No warm-up or check starts them again. It waits for a prompt's first step, because the first prompt of a queue also
     begins with none behind it.
@@ -120,7 +120,7 @@ def yield_standby(state: State, tick: events.Tick) -> bool:
 
 
 def yield_to_faster_gpu(state: State, tick: events.Tick) -> None:
-    """Ends an idle child if a clearly faster GPU lacks the RAM for one. A direct child cannot change its GPU."""
+    """Ends an idle child if a clearly faster GPU lacks the RAM for one. A child cannot change its GPU."""
     if not tick.ram_shortage or tick.is_ram_exhausted or not state.pool.may_start():
         return
     slowdowns = list_fastest_first(state)

@@ -28,7 +28,7 @@ HANDOVER_SECONDS = 10.0  # The limit of a child's wait for its GPU, because an o
 # A child without models keeps the workspaces of PyTorch's libraries on its GPU, and their kernels in RAM.
 MAX_KEPT_GPU_BYTES = 256 << 20
 MAX_KEPT_RAM_BYTES = 2 << 30
-TAKEN = "a direct child takes its GPU"
+TAKEN = "a worker takes its GPU"
 NEEDED = "its GPU is needed for other work"
 
 

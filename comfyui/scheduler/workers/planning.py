@@ -159,7 +159,7 @@ def _resize_pool(state: State, tick: events.Tick) -> None:
 
 
 def _grow(state: State, tick: events.Tick, gpu: GPU | None) -> None:
-    """gpu is the most urgent one of the GPUs that need a direct child."""
+    """gpu is the most urgent one of the GPUs that need a worker."""
     state.shortage = tick.ram_shortage if gpu else ""
     if state.shortage and lifetimes.yield_standby(state, tick):
         state.shortage = ""
@@ -207,7 +207,7 @@ def _start_late_process(state: State, tick: events.Tick, child: Child) -> None:
 
 
 def _list_wanted_direct(state: State, max_count: int) -> list[GPU]:
-    """Returns the GPUs that need a direct child now. One that the running prompt waits for always does."""
+    """Returns the GPUs that need a worker now. One that the running prompt waits for always does."""
     chosen = state.running.chosen_gpu if state.running else ""
     listed = [gpu for gpu in state.household.usable if gpu.name in state.pool.local_direct_gpus]
     slowdowns = lifetimes.list_fastest_first(state) if len(listed) > 1 else {}

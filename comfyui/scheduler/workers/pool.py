@@ -70,7 +70,7 @@ class GuestStart:
 
 @dataclasses.dataclass(eq=False)
 class Child:
-    """Holds the jobs of one GPU. A direct child computes them, and a guest's child prepares their data on the CPU."""
+    """Holds the jobs of one GPU. Its process computes them, or for a guest prepares their data on the CPU."""
 
     id: int
     gpu: str
@@ -105,7 +105,7 @@ class Loss(NamedTuple):
 
     job: Job | None = None  # It has failed with that child.
     has_broken_pack: bool = False  # The import of a pack has ended the child.
-    direct_gpu: str = ""  # It is set with failure, if a direct child has failed without a running job.
+    direct_gpu: str = ""  # It is set with failure, if a child has failed without a running job.
     failure: Failure | None = None
 
 
@@ -135,7 +135,7 @@ class Pool:
 
     @property
     def direct_gpus(self) -> frozenset[str]:
-        """The GPUs whose owner is a direct child, even before it starts."""
+        """The GPUs whose owner is a worker, even before it starts."""
         return frozenset([gpu for gpu, worker in self.workers.items() if worker.owns_gpu])
 
     @property
@@ -158,11 +158,11 @@ class Pool:
         return [child for child in self.children.values() if not child.is_for_guest]
 
     def is_serving(self, child: Child) -> bool:
-        """Returns False for a direct child that gets no job, because the agent has its GPU or has yet to leave it."""
+        """Returns False for a child that gets no job, because the agent has its GPU or has yet to leave it."""
         return child.is_for_guest or self.workers[child.gpu].stage is Stage.DIRECT
 
     def count_loaded_direct(self) -> int:
-        """Returns how many direct children hold models, or are about to."""
+        """Returns how many children hold models, or are about to."""
         return sum(child.job is not None or bool(child.loaded.files) for child in self.list_direct())
 
     @property
@@ -182,7 +182,7 @@ class Pool:
         return next((child for child in self.children.values() if child.gpu == gpu and self.is_serving(child)), None)
 
     def find_direct(self, gpu: str) -> Child | None:
-        """Returns the direct child of a GPU in ComfyUI's PC, in any stage."""
+        """Returns the child of a GPU in ComfyUI's PC, in any stage."""
         return next((child for child in self.list_direct() if child.gpu == gpu), None)
 
     def find_loaded(self, gpu: str, epoch: int) -> Loaded:
@@ -191,7 +191,7 @@ class Pool:
         return child.loaded if child is not None and child.loaded_epoch == epoch else Loaded()
 
     def unload(self) -> None:
-        """Has the direct children free their GPUs, as the agents do when the user unloads the models."""
+        """Has the children free their GPUs, as the agents do when the user unloads the models."""
         for child in self.children.values():
             child.loaded = Loaded()
             if not child.is_for_guest and child.has_had_job:
@@ -226,7 +226,7 @@ class Pool:
         return not self._backoffs.is_suspended(backoffs.RESTART) and not self._backoffs.is_suspended(backoffs.CHILD)
 
     def start(self, now: float, gpu: GPU, reason: str) -> None:
-        """Starts a direct child."""
+        """Starts a child."""
         worker = self.workers[gpu.name]
         worker.apply(now, Trigger.TAKE if worker.owns_gpu else Trigger.START_STANDBY)
         self.start_process(now, self._add(now, gpu.name, is_for_guest=False), reason, gpu)
@@ -287,7 +287,7 @@ class Pool:
         return self._lose(now, child, error, frames, has_crashed=True)
 
     def fail_start(self, now: float, child: Child, failure: Failure, has_crashed: bool = False) -> Loss:
-        """A direct child's failure counts only against its own GPU."""
+        """A child's failure counts only against its own GPU."""
         was_serving = self.is_serving(child)
         failed_job = self._remove(now, child, failure.summary)
         if not was_serving:  # The agent's models may have filled its GPU.

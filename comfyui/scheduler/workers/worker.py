@@ -1,9 +1,9 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The state machine of one GPU: whether its agent or a direct child owns it, and whether that child exists.
+"""The state machine of one GPU: whether its agent or a worker owns it, and whether that worker exists.
 
-The direct child of a GPU in another PC is a guest. A new child needs as long to start as ComfyUI, so a child without
+A worker is a child in ComfyUI's PC, or a guest. A new one needs as long to start as ComfyUI, so a worker without
 models may wait beside the agent's. Its CUDA context counts against the agent's reserve.
 """
 
@@ -14,11 +14,11 @@ import enum
 
 class Stage(enum.Enum):
     # The agent owns the GPU.
-    AGENT = enum.auto()  # There is no direct child.
+    AGENT = enum.auto()  # There is no worker.
     DUE = enum.auto()  # The same, but one should start, because a queue may follow.
     RELEASING = enum.auto()  # The child may still hold models, so the agent must not compute yet.
     STANDBY = enum.auto()  # The child has no models.
-    # A direct child owns the GPU.
+    # A worker owns the GPU.
     VACANT = enum.auto()  # That child has yet to start.
     CLAIMED = enum.auto()  # It has been on standby, and the agent's models stay until it has work.
     HANDOVER = enum.auto()  # It waits for the agent's models to leave. A guest's agent holds its job back instead.
@@ -26,7 +26,7 @@ class Stage(enum.Enum):
 
 
 class Trigger(enum.Enum):
-    CLAIM = enum.auto()  # The next prompts are for a direct child.
+    CLAIM = enum.auto()  # The next prompts are for a worker.
     LEND = enum.auto()  # A split model needs the GPU, and the child has had no models.
     RELEASE = enum.auto()  # The same, but the child has had models.
     EVICT = enum.auto()  # The GPU must be without a child, or a split model needs it and it has none.

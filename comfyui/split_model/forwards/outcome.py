@@ -68,7 +68,7 @@ def _list_gpus(stages: list[Any], node: str) -> set[str]:
 class Image:
     """A finished sampling, for the sidebar tab."""
 
-    deployment: str  # empty if a direct child has sampled it
+    deployment: str  # empty if a worker has sampled it
     workload: dict[str, int]  # empty if the size is not known
     seconds: float  # measured, from the first model call to the last answer
     steps: int  # model calls for each condition; 0 if unknown

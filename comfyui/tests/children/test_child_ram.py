@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""A direct child leaves ComfyUI its RAM, and never allocates on ComfyUI's GPU during a step."""
+"""A child leaves ComfyUI its RAM, and never allocates on ComfyUI's GPU during a step."""
 
 import math
 import sys

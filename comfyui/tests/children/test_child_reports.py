@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The reports of direct children to this PC's agent."""
+"""The reports of children to this PC's agent."""
 
 import json
 import unittest

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""A direct child in ComfyUI's PC compiles kernels with the real Triton and Inductor. They need a C++ compiler."""
+"""A child in ComfyUI's PC compiles kernels with the real Triton and Inductor. They need a C++ compiler."""
 
 import json
 import os

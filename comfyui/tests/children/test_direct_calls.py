@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The noise of a direct child, and the calls whose results it must not send."""
+"""The noise of a worker, and the calls whose results it must not send."""
 
 import logging
 import math

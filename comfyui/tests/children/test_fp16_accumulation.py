@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""A direct child gives each job its own fp16 accumulation, and keeps its cache wherever that is possible."""
+"""A worker gives each job its own fp16 accumulation, and keeps its cache wherever that is possible."""
 
 import unittest
 

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""A guest's start is repeated while the agent's models leave its GPU. A failure would suspend its direct jobs."""
+"""A guest's start is repeated while the agent's models leave its GPU. A failure would suspend its jobs."""
 
 import unittest
 from unittest import mock

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""A queue on a second GPU of ComfyUI's PC, through the hooks and a real direct child."""
+"""A queue on a second GPU of ComfyUI's PC, through the hooks and a real child."""
 
 import os
 

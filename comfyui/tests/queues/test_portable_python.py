@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""A direct child in an imitation of ComfyUI's Windows build, whose standard library is in an archive."""
+"""A child in an imitation of ComfyUI's Windows build, whose standard library is in an archive."""
 
 import pathlib
 import subprocess

@@ -33,7 +33,7 @@ TESTS = pathlib.Path(__file__).resolve().parents[1]
 THIS_PC = "den"
 OTHER_PC = "attic"
 SECOND_GPU = "den/cuda:1"
-NEW_SETUP = {switch.USE_OTHER_PCS: True, **switch.NEW_SETUP_VALUES}  # Automatic, with direct jobs.
+NEW_SETUP = {switch.USE_OTHER_PCS: True, **switch.NEW_SETUP_VALUES}  # Automatic, with jobs.
 # Other GPUs take no virtual time, so their speed must not move single images. tests/simulation covers that choice.
 SWITCH_ON = {**NEW_SETUP, "distorch.shareSingleImages": False}
 WITHOUT_WORKERS = {**SWITCH_ON, "distorch.directJobs": False}  # Other GPUs then compute only split models.
@@ -122,7 +122,7 @@ class Rig:
 
         variables are for ComfyUI's process. Each edit has a path below ComfyUI's folder, a text and its replacement.
 
-        With has_two_gpus, the only helper is a second GPU of this PC, which a direct child pretends to open.
+        With has_two_gpus, the only helper is a second GPU of this PC, which a child pretends to open.
         Otherwise the other PC starts guest children from the same ComfyUI, if its owner allows them.
         """
         self.helper = SECOND_GPU if has_two_gpus else OTHER_PC

@@ -71,7 +71,7 @@ class Scene(SharedRig):
         for gate in self.comfyui.gates.iterdir():
             self.comfyui.open_gate(gate)
         self.rig.write_settings(self.SETTINGS)
-        if any(gpu["can_retry"] for gpu in self.rig.read_status()["gpus"]):  # The test has suspended the direct jobs.
+        if any(gpu["can_retry"] for gpu in self.rig.read_status()["gpus"]):  # The test has suspended the jobs.
             self.comfyui.request("/distorch/retry", {})
         if self.restores_models:
             self.comfyui.request("/free", {"free_memory": True})

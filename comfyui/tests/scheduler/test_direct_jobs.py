@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Scripts for a second GPU in ComfyUI's PC, which belongs either to a direct child or to the agent."""
+"""Scripts for a second GPU in ComfyUI's PC, which belongs either to a child or to the agent."""
 
 import dataclasses
 

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Scripts for a workflow whose loader the agent cannot replace, so that only a direct child may compute it."""
+"""Scripts for a workflow whose loader the agent cannot replace, so that only a worker may compute it."""
 
 from prompts import node
 from scripted import SWITCH_ON, Script, make_gpu

@@ -12,7 +12,7 @@ from comfyui.scheduler.workers.job import Purpose
 
 from .workflows import SAMPLER, find_prompt
 
-# These hold models, beside the direct children, which are named by their ids.
+# These hold models, beside the children, which are named by their ids.
 AGENT = "agent"
 GUEST = "guest"
 
@@ -42,7 +42,7 @@ class Children:
         self.next_messages = {}  # By job: the time of its next message.
         self._world = world
         self._running = {}  # By the id of a child: its unfinished job, or None.
-        self._opened = {}  # By the name of a GPU in ComfyUI's PC: the id of its latest direct child. "" prepares data.
+        self._opened = {}  # By the name of a GPU in ComfyUI's PC: the id of its latest child. "" prepares data.
         self._with_process = set()  # The ids of all children that have been started.
         self._starting = set()  # The ids of children, as is the next.
         self._hanging = set()
@@ -99,7 +99,7 @@ class Children:
             world.spawn(self._run_job(action.job, action.child))
         elif isinstance(action, actions.CancelJob):
             self._cancelled.add(action.job.id)
-            # A direct child notices that only after its present step or load.
+            # A child notices that only after its present step or load.
             if action.job.is_guest and not self._is_deaf(action.job, action.child):
                 world.spawn(self._end_job(action.job, action.child), MESSAGE_SECONDS)
 

@@ -60,7 +60,7 @@ class GPU:
     slowdown: float = 1.0
     model_slowdowns: dict = dataclasses.field(default_factory=dict)  # Further factors, by the name of a model.
     outages: tuple = ()
-    is_local: bool = True  # It is in ComfyUI's PC, and gets a direct child. Otherwise its PC accepts a guest child.
+    is_local: bool = True  # It is in ComfyUI's PC, and gets a child. Otherwise its PC accepts a guest child.
 
     def find_outage(self, time):
         return next((outage for outage in self.outages if outage.start <= time < outage.end), None)

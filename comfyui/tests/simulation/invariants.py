@@ -111,7 +111,7 @@ class Invariants:
     def check_agents(self, gpus):
         """The agents of these GPUs are about to compute."""
         holders = [child for child, opened in self._children.items() if opened in gpus and child in self._with_models]
-        require(not holders, "an agent computes only on a GPU on which no direct child may hold a model")
+        require(not holders, "an agent computes only on a GPU on which no child may hold a model")
 
     def check_rest(self):
         require(not self._jobs, "an idle ComfyUI keeps no job")
@@ -156,7 +156,7 @@ class Invariants:
             require(is_running or not has_had_process, "a process is stopped only once")
             self._sent.pop(action.child, None)
         elif isinstance(action, actions.UnloadChild):
-            require(self._children.get(action.child), "only a running direct child unloads its models")
+            require(self._children.get(action.child), "only a running child unloads its models")
         elif isinstance(action, actions.PrepareJob):
             self._prepare_job(action.job)
         elif isinstance(action, actions.SendJob):
@@ -182,9 +182,9 @@ class Invariants:
     def _start_child(self, action):
         require(action.child not in self._child_ids, "each child has a new id")
         if action.gpu_uuid:
-            require(action.gpu_uuid not in self._children.values(), "a GPU has at most one direct child")
-            require(self._settings.allows_direct_jobs, "no direct child starts while that setting is off")
-            require(self._is_usable(action.gpu_uuid), "a direct child opens only a usable GPU")
+            require(action.gpu_uuid not in self._children.values(), "a GPU has at most one child")
+            require(self._settings.allows_direct_jobs, "no child starts while that setting is off")
+            require(self._is_usable(action.gpu_uuid), "a child opens only a usable GPU")
         self._child_ids.add(action.child)
         self._children[action.child] = action.gpu_uuid
 
@@ -205,7 +205,7 @@ class Invariants:
             require(child in self._children and child in self._ready, "a job goes only to a ready child")
         require(child not in self._sent, "a child has one job at a time")
         opened = "" if job.is_guest else job.gpu
-        require(self._children.get(child, "") == opened, "a direct job and its child have the same GPU")
+        require(self._children.get(child, "") == opened, "a job and its child have the same GPU")
         others = [other for other in self._sent.values() if other.gpu == job.gpu and other.id not in self._cancelled]
         require(not others, "a GPU has one job at a time")
         if not job.is_built_in:

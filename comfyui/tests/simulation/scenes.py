@@ -169,7 +169,7 @@ def _list_notices(tab):
 
 
 def play_crash(process, route, phase):
-    """Returns the seconds from the crash of a child during a queue until its GPU has finished a direct job."""
+    """Returns the seconds from the crash of a child during a queue until its GPU has finished a job."""
     world = make_world(process, 1.0)
     run_singles(world, "earlier", 1)
     world.wait(PAUSE_SECONDS)

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Runs the nodes of a direct child, and rejects those that ComfyUI's own GPU would compute differently."""
+"""Runs the nodes of a worker, and rejects those that ComfyUI's own GPU would compute differently."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from ...node_outputs.outputs import description
 from .noise import NoiseSupply
 
 UNTILED_METHODS = ("VAE.decode", "VAE.encode")
-ATTENTION_FILE = "attention.py"  # In comfy.ldm.modules.
+ATTENTION_FILE = "attention.py"  # It is in comfy.ldm.modules.
 
 
 class TiledFallback(RuntimeError):

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Gives each job of a direct child its own value of PyTorch's fp16 accumulation, which is global in a process."""
+"""Gives each job of a worker its own value of PyTorch's fp16 accumulation, which is global in a process."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Admits another PC's jobs in a guest child, and is that child's only way to model files."""
+"""Admits another PC's jobs in a guest, and is that child's only way to model files."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Takes the place of torch.load in a guest child. ComfyUI's loaders call that for any file that is no safetensors."""
+"""Takes the place of torch.load in a guest. ComfyUI's loaders call that for any file that is no safetensors."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from ...comfy_internals.host import values
 from ..protocol import guest
 from ..protocol.guest import Refused
 
-MIN_TORCH_VERSION = (2, 6)  # Before that, a file can bypass weights_only.
+MIN_TORCH_VERSION = (2, 6)  # In earlier versions, a file can bypass weights_only.
 
 
 class Pickles:

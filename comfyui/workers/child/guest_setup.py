@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Builds the setup of a guest child from its own PC's ComfyUI. The other PC chooses only the precision flags.
+"""Builds the setup of a guest from its own PC's ComfyUI. The other PC chooses only the precision flags.
 
 The child loads this file before it imports PyTorch, so it imports only the standard library.
 """

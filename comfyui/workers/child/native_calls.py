@@ -27,7 +27,7 @@ from typing import Any, Protocol, cast
 
 from ...comfy_internals.host import provenance
 
-# Functions of the modules posix and nt, and of DirEntry. On Windows, os.path uses the last ones instead of stat.
+# It matches functions of posix, nt and DirEntry. On Windows, os.path uses the last ones instead of stat.
 STATUS_FUNCTION = re.compile(r"l?stat|access|readlink|_path_(is(dir|file|link|junction)|l?exists)")
 # These match the names of native functions and classes, such as imwrite, VideoWriter and serialize_file.
 WRITING_NAME = re.compile(r"write|save|export|(?<!de)serialize|dump(?!s)", re.IGNORECASE)
@@ -35,8 +35,8 @@ READING_NAME = re.compile(r"read|load|capture", re.IGNORECASE)
 FILE_NAME = re.compile(r"[^\n\0]{1,1024}\.[A-Za-z]\w{0,11}")
 ARRAY_LIBRARIES = ("numpy", "torch")  # Their operations are too many to inspect, and they raise errors for files.
 MAX_REPEATS = 64  # After so many calls without a new path, a call site is not inspected for the rest of the node.
-TOOL_IDS = (2, 1, 4, 3)  # Of sys.monitoring. The first one that is free is used.
-ERRNO_FUNCTIONS = {"linux": (None, "__errno_location"), "win32": ("ucrtbase", "_errno")}  # With their libraries.
+TOOL_IDS = (2, 1, 4, 3)  # The first of these ids that is free in sys.monitoring is used.
+ERRNO_FUNCTIONS = {"linux": (None, "__errno_location"), "win32": ("ucrtbase", "_errno")}  # Each names its library.
 PATH_TYPES = (str, bytes, pathlib.PurePath, os.DirEntry)
 LIBRARY_CALLERS = (provenance.PACK, provenance.LIBRARY)
 

@@ -40,7 +40,7 @@ SOURCE_ENDINGS = (".py", ".pyc")  # ComfyUI too keeps running the code that it h
 FILE_EVENTS = frozenset(("open", "os.listdir", "os.scandir"))
 LOCAL_PATH = re.compile(r"(?![\\/]{2})[^\n\0]{2,260}")  # A network path would make Windows contact its host.
 NAMING_MODULES = ("nodes", "comfy_api.latest._ui")  # They draw the name of a preview from Python's generator.
-MIN_COSTLY_SECONDS = 2.0  # Of CPU time. Runtimes such as ONNX allocate nothing through PyTorch.
+MIN_COSTLY_SECONDS = 2.0  # It is CPU time, because runtimes such as ONNX allocate nothing through PyTorch.
 
 
 @dataclasses.dataclass

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Gives a direct child the random numbers of ComfyUI's GPU, so that a seed makes the same image on every GPU.
+"""Gives a worker the random numbers of ComfyUI's GPU, so that a seed makes the same image on every GPU.
 
 Ancestral and SDE samplers draw noise on the GPU. CUDA divides a draw among its threads, so a large tensor's values
 depend on the GPU's size. The generator's state does not, and so ComfyUI can repeat a draw from that state.

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Gives a direct child's only GPU to each node that chooses a GPU by its number, as ComfyUI-MultiGPU's loaders do."""
+"""Gives a worker's only GPU to each node that chooses a GPU by its number, as ComfyUI-MultiGPU's loaders do."""
 
 from __future__ import annotations
 

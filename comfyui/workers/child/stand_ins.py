@@ -14,7 +14,7 @@ import folder_paths
 
 from ..hardware import memory
 
-MAX_OUTPUTS = 64  # of a node
+MAX_OUTPUTS = 64  # A node has at most so many outputs.
 MODEL_FOLDERS = ("checkpoints", "diffusion_models")
 READ_BYTES = 4 << 20
 

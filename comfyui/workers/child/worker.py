@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from ..confinement import JobThread, Tuning
     from .sender import Sender
 
-OUTPUT_FOLDER = "output"  # in the scratch folder
+OUTPUT_FOLDER = "output"  # It is in the scratch folder.
 GUEST_IDLE_SECONDS = 3900.0  # Its sender usually ends it sooner.
 MAX_WAITING_JOBS = 2  # An honest sender has one, and perhaps an Unload.
 

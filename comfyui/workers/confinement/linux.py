@@ -23,13 +23,13 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
-# Patterns of the device files that stay writable. /dev/dxg is the GPU on WSL.
+# The device files that match these patterns stay writable. /dev/dxg is the GPU on WSL.
 DEVICES = tuple(
     f"/dev/{name}"
     for name in ("null", "zero", "nvidia*", "nvgpu", "nvhost*", "nvmap", "dri", "kfd", "dxg", "accel", "davinci*")
 )
 SHARED_MEMORY = "/dev/shm"
-THREADS = "/proc/self/task"  # CUDA fails to initialise unless it can write its threads' names there
+THREADS = "/proc/self/task"  # CUDA fails to initialise unless it can write its threads' names there.
 
 PR_SET_SECCOMP, PR_SET_NO_NEW_PRIVS, SECCOMP_MODE_FILTER = 22, 38, 2
 
@@ -38,8 +38,8 @@ LANDLOCK_CREATE_RULESET_VERSION = LANDLOCK_RULE_PATH_BENEATH = 1
 WRITE_FILE, REMOVE_FILE, MAKE_REGULAR_FILE = 1 << 1, 1 << 5, 1 << 8
 READ_FILE, READ_FOLDER = 1 << 2, 1 << 3
 REMOVE_OR_MAKE_ANY = 0x1FF0
-REFER = 1 << 13  # since ABI 2. ABI 1 denies every move between folders.
-TRUNCATE = 1 << 14  # since ABI 3
+REFER = 1 << 13  # It exists since ABI 2. ABI 1 denies every move between folders.
+TRUNCATE = 1 << 14  # It exists since ABI 3.
 
 # Classic BPF instructions, their results, and offsets in struct seccomp_data.
 LOAD, AND, JUMP_IF_EQUAL, JUMP_IF_ANY_BIT, RETURN = 0x20, 0x54, 0x15, 0x45, 0x06

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Limits the native reads of a guest child with Landlock, in two steps.
+"""Limits the native reads of a guest with Landlock, in two steps.
 
 The first step hides the owner's folders and distorch's keys from the threads of the start. It denies nothing else,
 because the GPU driver and the node packs read their settings then. The second step leaves the thread of the jobs only
@@ -27,7 +27,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
 from . import audit, linux, selftest
 
-# Patterns of the system's libraries, of the GPU driver's files, and of the settings that libraries read.
+# These patterns match the system's libraries, the GPU driver's files, and the settings that libraries read.
 SYSTEM_PATHS = (
     *"/usr /lib /lib32 /lib64 /sys /nix/store /gnu/store /run/nvidia*".split(),
     *(f"/opt/{name}" for name in "cuda* nvidia* rocm* amdgpu* intel/oneapi".split()),

@@ -18,7 +18,7 @@ import sys
 from ctypes import c_void_p
 
 LOOPBACK = "127.0.0.1"
-FOLDER = "probe"  # in the scratch folder
+FOLDER = "probe"  # It is in the scratch folder.
 READ_TARGET = "unreadable"  # reads.py opens this file of that folder.
 # Constants of the Windows API.
 GENERIC_WRITE, CREATE_ALWAYS = 0x40000000, 2

@@ -3,7 +3,7 @@
 
 """Leaves a GPU of this PC to ComfyUI while its workflows use it. ComfyUI then *claims* that GPU.
 
-A direct child may still use a claimed GPU on which ComfyUI has only VAEs and encoders, if the memory holds both.
+A child may still use a claimed GPU on which ComfyUI has only VAEs and encoders, if the memory holds both.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ from .gpus import Claim, Usage
 log = logging.getLogger("distorch")
 
 VACATE_SECONDS = 10.0  # A prompt waits at most so long for its GPUs.
-FREE_SECONDS = 5.0  # For the answer to one request.
+FREE_SECONDS = 5.0  # It is the timeout of one request.
 RETRY_SECONDS = 0.25
 MAX_FREE_REQUESTS = 8  # A model that an operator has deployed never leaves.
-MAX_WEIGHT_SHARE = 2 / 3  # Of a GPU that ComfyUI and a child share. The rest is for the activations of both.
+MAX_WEIGHT_SHARE = 2 / 3  # If ComfyUI and a child share a GPU, the rest of it is for their activations.
 HOLDS_MEMORY = 'ComfyUI holds memory on it. Press "Unload Models" to free it'
 IS_DEFAULT = "another node pack has made it ComfyUI's default GPU"
 STILL_OCCUPIED = "distorch: this prompt uses %s, but a model of the cluster is still there"

@@ -32,7 +32,7 @@ GUEST_OBSTACLES = {
 }
 NO_NODE_OUTPUTS = "this ComfyUI is too new or too old for node outputs"
 BUSY_GPU = "gpu_busy"  # The code in other_use for a program that the agent does not know.
-OTHER_PROGRAMS = {"comfyui": "another ComfyUI"}  # By the code in other_use.
+OTHER_PROGRAMS = {"comfyui": "another ComfyUI"}  # Its keys are the codes in other_use.
 CONDITIONS = {
     "paused": "its PC is paused",
     "unreachable": "the coordinator cannot reach its PC",
@@ -48,7 +48,7 @@ Device = dict[str, Any]
 class Claim(NamedTuple):
     gpu: Traits
     reason: str  # A clause.
-    allows_child: bool = False  # ComfyUI leaves enough of it for direct jobs.
+    allows_child: bool = False  # ComfyUI leaves enough of it for jobs.
 
 
 class Usage(NamedTuple):

@@ -17,10 +17,10 @@ from ...cluster.cluster import memory_size
 from ...cluster.endpoint import state as endpoint_state
 from ..running.execution_thread import ExecutionThread
 
-CONTEXT_BYTES = 512 << 20  # an estimate of a GPU context with its kernels
-USUAL_RAM_BYTES = 1 << 30  # of a child, until one has reported its own
+CONTEXT_BYTES = 512 << 20  # A GPU context with its kernels takes about this much.
+USUAL_RAM_BYTES = 1 << 30  # A child is assumed to need this much until one has reported its own need.
 RESULT_RAM_SHARE = 1 / 8
-SPARE_RAM_BYTES = 1 << 30  # that must remain available beside a child
+SPARE_RAM_BYTES = 1 << 30  # This much must remain available beside a child.
 
 
 def measure_own_ram() -> int:
@@ -75,7 +75,7 @@ def identify_gpu_model() -> str:
 
 
 def find_model_ram_shortage(file_bytes: int, is_static: bool = False) -> str:
-    """Returns why ComfyUI or a direct child cannot load some further files, or "".
+    """Returns why ComfyUI or a child cannot load some further files, or "".
 
     Dynamic VRAM can read a weight from its file for each use. Without it, ComfyUI keeps all unused weights in RAM.
     is_static is for a model that never has dynamic VRAM, such as a compiled one.
@@ -89,7 +89,7 @@ def find_model_ram_shortage(file_bytes: int, is_static: bool = False) -> str:
 
 
 def find_commit_shortage(file_bytes: int, read_gpu_bytes: Callable[[], int]) -> str:
-    """Returns why Windows cannot commit the GPU memory for a direct child's further files, or "".
+    """Returns why Windows cannot commit the GPU memory for a child's further files, or "".
 
     read_gpu_bytes returns the size of that GPU's memory. It is called only if the files alone exceed the limit.
     """

@@ -13,7 +13,7 @@ from ...errors import ClusterError
 from ...scheduler.gpus import GPU
 from . import gpus
 
-NODES_SECONDS = 5.0  # between two readings of the cluster's nodes
+NODES_SECONDS = 5.0  # The cluster's nodes are read this often.
 SILENT_SECONDS = 20.0  # A PC with a connected guest stays listed this long after the last reading that had it.
 
 

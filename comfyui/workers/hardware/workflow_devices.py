@@ -15,7 +15,7 @@ DEVICE_INPUT = re.compile("device|allocation|gpu", re.IGNORECASE)
 DEVICE_NAME = re.compile(r"\b(?:cuda|gpu|xpu|npu|mlu):(\d{1,3})\b")  # An allocation string has several.
 CFG_SPLIT = "MultiGPU_WorkUnits"
 OWN_CLASS_PREFIX = "Distorch"  # The inputs of these nodes name the cluster's devices.
-PART_NAME = re.compile("vae|clip|encoder", re.IGNORECASE)  # In the name of a class or an input.
+PART_NAME = re.compile("vae|clip|encoder", re.IGNORECASE)  # It is searched in the names of classes and inputs.
 SPLITTING_INPUT = re.compile("allocation|donor")
 
 

@@ -17,10 +17,10 @@ from typing import IO, TypeVar
 from ...lru import LRU
 
 MAX_RAM_BYTES = 16 << 20  # A job keeps this much in RAM even if none is spare.
-MAX_BYTES = 4 << 30  # of one job; no job starts while all jobs together have as much
+MAX_BYTES = 4 << 30  # It limits one job. No job starts while all jobs together have as much.
 MAX_RECENT_BYTES = 128 << 20
 MAX_RECENT_PARTS = 4096
-CHUNK_BYTES = 512 << 10  # are verified while they are in the CPU's cache
+CHUNK_BYTES = 512 << 10  # A chunk is verified while it is in the CPU's cache.
 
 T = TypeVar("T")
 Reader = Callable[[Callable[[memoryview], object], int], T]  # such as values.read

@@ -97,7 +97,7 @@ class Preparer:
             return events.JobNotPrepared(job.id, str(error) or type(error).__name__, failure)
 
     def _find_direct_obstacle(self, job: Job) -> str:
-        """Has the agent leave a direct job's GPU. Returns a clause on why that job cannot run, or ""."""
+        """Has the agent leave a job's GPU. Returns a clause on why that job cannot run, or ""."""
         if job.is_built_in or job.is_guest:  # The coordinator frees a guest's GPU.
             return ""
         if claims.free_agents_models(self._read_gpus, [job.gpu], threading.Event()):

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Lets a direct child have the only copy of a pack's own type of model, if the RAM cannot hold two.
+"""Lets a child have the only copy of a pack's own type of model, if the RAM cannot hold two.
 
 The loader of such a model reads all weights at once. So ComfyUI adopts that loader too, and gets proxies for its
 outputs.

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Divides the RAM for copies of weights between ComfyUI and its direct children. ComfyUI's need comes first.
+"""Divides the RAM for copies of weights between ComfyUI and its children. ComfyUI's need comes first.
 
 Dynamic VRAM copies each weight that it uses into pinned RAM of its own process, until little RAM is free. It reads a
 weight without a copy from the file again. So a child works without copies, but each one that it keeps may evict one of
@@ -48,7 +48,7 @@ def measure_spare_ram(gpu_bytes: int = 0) -> int:
 
 
 def count_allowed_growth(file_bytes: int, has_new_files: bool, direct_children: int) -> int:
-    """Returns by how many bytes a direct child's copies may grow during a job. If it is negative, they must shrink.
+    """Returns by how many bytes a child's copies may grow during a job. If it is negative, they must shrink.
 
     It runs in ComfyUI's process, which will probably load the same files for the next prompts.
     """
@@ -63,7 +63,7 @@ def count_allowed_growth(file_bytes: int, has_new_files: bool, direct_children: 
 
 
 class CopyLimit:
-    """Limits a direct child's copies. Only the thread that executes nodes uses it."""
+    """Limits a child's copies. Only the thread that executes nodes uses it."""
 
     def __init__(self) -> None:
         self._max_bytes = math.inf

@@ -26,16 +26,16 @@ from ...scheduler.options import LIST_FILE, Imports, Permissions
 from ..protocol import guest, messages
 from . import data_nodes, files, guest_schemas, loader_host, offers
 
-ATTRIBUTE = "DISTORCH_LOOKAHEAD"  # a node class sets it to True or False to decide for itself
+ATTRIBUTE = "DISTORCH_LOOKAHEAD"  # A node class sets it to True or False to decide for itself.
 REVIEWED_FILE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "reviewed_packs.json")
-UNNEEDED_PACKS = {"comfyui-manager"}  # it has no nodes, and updates itself when it is imported
+UNNEEDED_PACKS = {"comfyui-manager"}  # It has no nodes, and updates itself when it is imported.
 OBSTACLES = {
     "DistorchReceive": "waits for another worker",
-    "SamplerARVideo": "keeps its state on the agents",  # two such samplings would evict each other's caches
+    "SamplerARVideo": "keeps its state on the agents",  # Two such samplings would evict each other's caches.
 }
 TEXT_GENERATOR = "TextGenerate"
 EXCLUSION_MARK = "!"  # It begins a line of LIST_FILE whose class or pack runs only in ComfyUI.
-# Files of comfy_extras whose nodes train, or use the browser or the GPU outside ComfyUI's model management.
+# The nodes in these files of comfy_extras train, or use the browser or the GPU outside ComfyUI's model management.
 IMPURE_MODULES = {"nodes_glsl.py", "nodes_load_3d.py", "nodes_multigpu.py", "nodes_train.py", "nodes_webcam.py"}
 IMPURE_FLAGS = ("OUTPUT_NODE", "HAS_INTERMEDIATE_OUTPUT", "NOT_IDEMPOTENT")
 PURE_OUTPUT_NODES = {"CreateBoundingBoxes", "PreviewAny"}  # They only show a text or boxes.
@@ -188,7 +188,7 @@ class Catalog:
 
 
 def list_guest_classes(follows_rule: bool, allows_all_nodes: bool) -> frozenset[str]:
-    """Returns the installed classes that a guest child runs."""
+    """Returns the installed classes that a guest runs."""
     listed = guest.read_node_classes()
     own_pack = name_pack(find_pack(__file__))
 

@@ -29,7 +29,7 @@ PATH_INPUTS = {
     "VHS_LoadVideoFFmpegPath": "video",
     "VHS_LoadVideoPath": "video",
 }
-BATCH_INPUT = "meta_batch"  # With it, each run of a loader consumes the next frames of the running prompt's video.
+BATCH_INPUT = "meta_batch"  # With this input, each run of a loader consumes the next frames of a video.
 # ComfyUI may run these nodes early, unless has_no_side_effect refuses their inputs.
 PURE = frozenset((
     *OBSTACLES,

@@ -25,7 +25,7 @@ ESCAPED_PARENTHESIS = re.compile(r"\\([()])")  # ComfyUI removes the backslash b
 LORA_TAG = re.compile(r"<lora:([^:>\n]+)")  # Several packs load the LoRAs that a text names this way.
 EMBEDDING_FOLDER = "embeddings"
 EMBEDDING_ENDINGS = ("", ".safetensors", ".pt", ".bin")  # ComfyUI appends these to the name in a text.
-# Of nested lists and dictionaries. It reaches a stack of LoRAs, but not the nodes of a hidden input with the prompt.
+# This depth of lists and dictionaries reaches a stack of LoRAs, but not the nodes of a hidden input with the prompt.
 MAX_INPUT_DEPTH = 3
 TOGGLES = ("on", "active", "enabled")  # The entries of LoRA stacks have one of these keys.
 
@@ -141,7 +141,7 @@ def identify_reference(reference: Reference) -> str:
 
 
 def identify(node: graph.Node) -> list[str]:
-    """Identifies a node's files for the key of a call. It has no path, because a guest child on another PC gets it."""
+    """Identifies a node's files for the key of a call. It has no path, because a guest on another PC gets it."""
     return sorted(filter(None, map(identify_reference, list_references(node["inputs"].values()))))
 
 

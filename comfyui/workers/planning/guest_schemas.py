@@ -12,7 +12,7 @@ from typing import Any
 ACCEPTED_OUTPUT_NODES = frozenset({"PreviewAny"})  # It only returns a text, which templates pass to their encoders.
 # These run a text as code. A format string can read any attribute, and so all of Python's objects.
 CODE_CLASSES = frozenset({"ComfyMathExpression", "GLSLShader", "StringFormat", "TorchCompileModel"})
-CODE_MODULES = frozenset({"nodes_glsl.py", "nodes_math.py", "nodes_torch_compile.py"})  # Their later classes may too.
+CODE_MODULES = frozenset({"nodes_glsl.py", "nodes_math.py", "nodes_torch_compile.py"})  # Their new classes may too.
 FONT_CLASSES = frozenset({"DrawBBoxes"})  # It searches its PC for a font, which its schema does not show.
 TRAINING_CATEGORIES = frozenset({"training", "dataset"})
 # The name of an input that chooses something other than a model file. Those have names such as ckpt_name.

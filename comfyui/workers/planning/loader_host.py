@@ -15,7 +15,7 @@ import nodes
 from ...comfy_internals.host import provenance
 from ...prompts import settings
 
-ATTRIBUTE = "DISTORCH_KEEPS_RESULT"  # a wrapper sets it to True on itself if it leaves the loaded model as it is
+ATTRIBUTE = "DISTORCH_KEEPS_RESULT"  # A wrapper sets it to True on itself if it leaves the loaded model as it is.
 UNNAMED_PACK = "another node pack"
 # ComfyUI-MultiGPU's copy of comfy.sd.load_state_dict_guess_config only chooses devices.
 HARMLESS_WRAPPERS = frozenset((("checkpoint_multigpu", "patched_load_state_dict_guess_config"),))

@@ -21,7 +21,7 @@ MAX_PACKS = 256
 MAX_CHARACTERS = 200
 MAX_SUBMODULES = 17  # One more than the other PC accepts, so that it can name the cause.
 REGISTRY_FILE = ".tracking"  # ComfyUI-Manager writes it into a pack from the Registry.
-# Matches an https or ssh remote. It captures no user name or password, because other PCs see the result.
+# It matches an https or ssh remote. It captures no user name or password, because other PCs see the result.
 REMOTE = re.compile(
     r"(?:https://(?:[^/]*@)?(?P<web>[\w.:-]+)/|(?:ssh://)?git@(?P<ssh>[\w.-]+)[:/])(?P<path>[\w./-]+?)(?:\.git)?/?"
 )

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Tells this PC's agent about the direct children, so that it mistakes none for a game and the dashboard shows them."""
+"""Tells this PC's agent about the children, so that it mistakes none for a game and the dashboard shows them."""
 
 from __future__ import annotations
 

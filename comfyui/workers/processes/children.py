@@ -65,7 +65,7 @@ class Children:
         self._budget = budget
         self._checks = checks
         self._running: dict[int, Child] = {}  # By the core's ids.
-        self._direct_uuids: dict[int, str] = {}  # By the ids of the running direct children.
+        self._direct_uuids: dict[int, str] = {}  # By the ids of the running children.
         self.reports = ChildReports(self._read_direct_jobs)
 
     def find(self, child_id: int) -> Child | None:
@@ -81,7 +81,7 @@ class Children:
         }
 
     def _read_direct_jobs(self) -> dict[str, bool]:
-        """Returns by GPU UUID whether the direct child there has a job."""
+        """Returns by GPU UUID whether the child there has a job."""
         direct = dict(self._direct_uuids).items()
         return {uuid: child.has_job for number, uuid in direct if (child := self.find(number))}
 
@@ -165,7 +165,7 @@ class Children:
             self._post(events.JobStepped(message["id"], data.job.cut.targets[0], data.rows.count, data.rows.count + 1))
 
     def note_job_message(self, message: messages.AboutJob, body: bytes) -> None:
-        """Handles a report of a child, or of a guest child on another PC."""
+        """Handles a report of a child, or of a guest on another PC."""
         if message["type"] == "active" or message["type"] == "node" or message["type"] == "part":
             self._note_activity(message, body)
         elif message["type"] == "step":

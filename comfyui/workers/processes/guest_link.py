@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The connection to one guest child on another PC, whose agent has started it."""
+"""The connection to one guest on another PC, whose agent has started it."""
 
 from __future__ import annotations
 

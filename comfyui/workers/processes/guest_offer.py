@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Describes this ComfyUI in a file, from which this PC's agent starts a guest child, also while ComfyUI is closed."""
+"""Describes this ComfyUI in a file, from which this PC's agent starts a guest, also while ComfyUI is closed."""
 
 from __future__ import annotations
 

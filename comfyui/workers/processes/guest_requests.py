@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Divides a job between a guest child on another PC and a child on this PC, which prepares that guest's data."""
+"""Divides a job between a guest on another PC and a child on this PC, which prepares that guest's data."""
 
 from __future__ import annotations
 

@@ -27,8 +27,8 @@ log = logging.getLogger("distorch")
 
 NUMBER = re.compile(r"[0-9A-Za-z.+-]{1,32}")
 WITHOUT_RESULTS = (Purpose.CHECK, Purpose.PRELOAD)  # No prompt uses theirs.
-LINES_SUFFIX = " lines"  # Of a pair whose keys list proven lines.
-REFUSALS_SUFFIX = " refusals"  # Of a pair whose keys each have a workflow, some unproven lines and their function.
+LINES_SUFFIX = " lines"  # It marks a pair whose keys list proven lines.
+REFUSALS_SUFFIX = " refusals"  # It marks a pair whose keys each have a workflow, unproven lines and their function.
 PROOF_FORMAT = 2  # It is part of each pair, so a stored proof that has followed other rules is repeated.
 
 Differing = Mapping[str, list[Executed]]  # By node: the executed functions that are not as in this ComfyUI.

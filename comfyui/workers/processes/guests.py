@@ -1,9 +1,9 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Runs direct jobs on other PCs.
+"""Runs jobs on other PCs.
 
-Each has a thread that supplies its files and data, and then passes it to a guest child.
+Each has a thread that supplies its files and data, and then passes it to a guest.
 """
 
 from __future__ import annotations

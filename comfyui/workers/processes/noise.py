@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Draws random numbers on ComfyUI's GPU for a direct child. child/noise.py has the reason."""
+"""Draws random numbers on ComfyUI's GPU for a worker. child/noise.py has the reason."""
 
 from __future__ import annotations
 

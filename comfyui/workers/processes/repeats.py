@@ -34,9 +34,9 @@ from ..protocol import messages, payload
 # These three apply to an unequal GPU. An error is a relative L2 error.
 ROUNDING_FACTOR = 4  # A step's error may be so many times the effect of first_steps.DISTURBANCE.
 MAX_STEP_ERROR = 0.2  # It applies if that effect is large.
-MAX_OUTPUT_ERROR = 0.02  # Of a node that does not sample.
+MAX_OUTPUT_ERROR = 0.02  # It applies to a node that does not sample.
 
-MAX_NAME_CHARACTERS = 100  # Of a function that another PC names.
+MAX_NAME_CHARACTERS = 100  # It limits the name of a function that another PC reports.
 
 
 class OwnResult(NamedTuple):

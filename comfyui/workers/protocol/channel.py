@@ -15,8 +15,8 @@ from typing import IO, Any
 
 LENGTHS = struct.Struct("<QQ")
 MAX_MESSAGE_BYTES = 64 << 20
-MAX_PAYLOAD_BYTES = 1 << 31  # as for an answer of the cluster
-CONTROL_BIT = 1 << 63  # In the first length. It marks a message to or from the agent that has started a guest child.
+MAX_PAYLOAD_BYTES = 1 << 31  # An answer of the cluster has the same limit.
+CONTROL_BIT = 1 << 63  # This bit of the first length marks a message to or from the agent that has started a guest.
 
 
 def send(pipe: IO[bytes], message: Mapping[str, Any], payload: bytes = b"", is_control: bool = False) -> None:

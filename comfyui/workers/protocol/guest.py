@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""What a PC may ask of a guest child on another PC. The sender follows these rules, and the guest enforces them.
+"""What a PC may ask of a guest on another PC. The sender follows these rules, and the guest enforces them.
 check_report has the rules for the other direction.
 
 The guest loads this file before it imports PyTorch, so it imports only the standard library.

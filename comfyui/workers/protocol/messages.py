@@ -40,7 +40,7 @@ class Setup(TypedDict):
     package: str  # The module name of any top-level folder of the pack, for relative imports.
     scratch: str
     environment: dict[str, str]  # ComfyUI's variables at the start of a child in its PC. A guest has none.
-    kernel_cache: str  # It is set for a direct child in ComfyUI's PC, in which Triton and Inductor may start compilers.
+    kernel_cache: str  # It is set for a child in ComfyUI's PC, in which Triton and Inductor may start compilers.
     owns_gpu: bool  # Otherwise it prepares a guest's data, on the CPU.
     gpu: Device | None  # The worker opens this GPU. It is None for a process that computes on the CPU.
     comfyuis_gpu: str  # See gpu_choice.identify. A child must not open that GPU. It is empty for a guest.
@@ -49,7 +49,7 @@ class Setup(TypedDict):
 
 
 class GuestSetup(Setup):
-    """A guest child builds it from its own PC's ComfyUI."""
+    """A guest builds it from its own PC's ComfyUI."""
 
     owners_folders: list[str]  # For the owner's input, output and user files.
     allows_all_nodes: bool  # Its owner allows the nodes of all installed packs.
@@ -96,7 +96,7 @@ def name_outputs(node: str) -> str:
 
 
 class Hello(TypedDict):
-    """A guest child gets it instead of a Setup. guest.py has the rules for this message and the next."""
+    """A guest gets it instead of a Setup. guest.py has the rules for this message and the next."""
 
     type: Literal["hello"]
     kind: str  # Of ComfyUI's device.
@@ -111,7 +111,7 @@ class GuestFile(TypedDict):
 
 
 class GuestJob(TypedDict):
-    """A guest child gets it instead of a JobRequest, whose fields of the same names it has."""
+    """A guest gets it instead of a JobRequest, whose fields of the same names it has."""
 
     type: Literal["job"]
     id: int
@@ -189,7 +189,7 @@ class Sources(TypedDict):
 
 
 class Heartbeat(TypedDict):
-    """A guest child sends it regularly, because ComfyUI cannot read the CPU time of a process on another PC.
+    """A guest sends it regularly, because ComfyUI cannot read the CPU time of a process on another PC.
 
     Before GuestReady, it is sent only while the guest uses CPU time.
     """
@@ -198,7 +198,7 @@ class Heartbeat(TypedDict):
 
 
 class GuestReady(TypedDict):
-    """A guest child sends it instead of Ready, which would name its owner's packs and folders."""
+    """A guest sends it instead of Ready, which would name its owner's packs and folders."""
 
     type: Literal["ready"]
     sources: Sources

@@ -15,7 +15,7 @@ import comfy.model_management
 from ...comfy_internals.host import values
 from .channel import MAX_PAYLOAD_BYTES
 
-MAX_CACHED_BYTES = 128 << 20  # of one payload
+MAX_CACHED_BYTES = 128 << 20  # It applies to each payload.
 
 
 class TooLarge(ValueError):

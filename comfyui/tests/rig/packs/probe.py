@@ -88,7 +88,7 @@ def change_noise():
 
 
 def measure_models():
-    """Stands for a direct child's GPU memory, of which each living model takes 1 GiB."""
+    """Stands for a child's GPU memory, of which each living model takes 1 GiB."""
     model_class = sys.modules["comfy.model_base"].BaseModel
     gpu_bytes = sum(issubclass(type(value), model_class) for value in gc.get_objects()) << 30
     script.record("unloaded", gpu_bytes=gpu_bytes)
