@@ -72,7 +72,7 @@ class Stream:
         while True:
             with self._lock:
                 if self._is_closed:
-                    raise BrokenPipeError("the stream to the guest child is closed")
+                    raise BrokenPipeError("the stream to the guest is closed")
                 try:
                     return operation()
                 except ssl.SSLWantReadError:

@@ -106,7 +106,7 @@ class Link:
         except (EOFError, OSError):
             pass
         except Exception as error:  # Another PC may send anything.
-            log.debug("distorch: cannot read a guest child's message", exc_info=True)
+            log.debug("distorch: cannot read a guest's message", exc_info=True)
             failure = failures.Failure(failures.PROCESS, "that PC has sent a malformed message", repr(error))
         self.failure = failure
         self._outbox.put(None)
