@@ -11,7 +11,6 @@ interrupt meanwhile.
 from __future__ import annotations
 
 import json
-import logging
 import math
 import threading
 import weakref
@@ -35,8 +34,6 @@ from .handwritten.call import HandWrittenCall
 from ..comfy_internals.host import entries, provenance
 from ..cluster.client import digest
 from ..errors import ClusterError
-
-log = logging.getLogger("distorch")
 
 REMEMBERED = 16  # conditionings of which the digest is kept
 BODY_DTYPES = (torch.float32, torch.bfloat16, torch.float16)

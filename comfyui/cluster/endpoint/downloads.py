@@ -23,16 +23,13 @@ RANGE_BYTES = 32 << 20  # of one request: the coordinator's limit, and a whole n
 RANGE_SECONDS = 120.0
 
 
-def read_tensor(
-    client: Client, file_id: str, entry: dict[str, Any], dtype: torch.dtype | None = None, meter: Meter | None = None
-) -> torch.Tensor:
+def read_tensor(client: Client, file_id: str, entry: dict[str, Any], meter: Meter | None = None) -> torch.Tensor:
     """Returns the values of an entry of a file's header, on the CPU. It raises ComfyUI's interrupt.
 
-    An agent dequantises a quantised tensor to float32. The result is converted to dtype, if that is given.
-    meter counts the bytes of the result.
+    An agent dequantises a quantised tensor to float32. meter counts the bytes of the result.
     """
     sent, count = wire.DTYPES.get(entry["dtype"], torch.float32), math.prod(entry["shape"])
-    out = torch.empty(entry["shape"], dtype=dtype or sent, device="cpu")
+    out = torch.empty(entry["shape"], dtype=sent, device="cpu")
     query: dict[str, Any] = {"id": file_id, "name": entry["name"]}
     if entry["dtype"] not in wire.DTYPES:
         query["dtype"] = "F32"

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import concurrent.futures
 import contextlib
-import logging
 import math
 import threading
 import weakref
@@ -26,8 +25,6 @@ from ..forwards.runs import Run
 from ..recording.deployment import Deployment
 from ..remote import RemoteModel
 from . import forms, hook_conditions, known_code, rows
-
-log = logging.getLogger("distorch")
 
 # Recorded conditions share a batch while ComfyUI's estimate of its working memory is below this. The bound is fixed,
 # so that the output depends neither on the plan nor on free memory.

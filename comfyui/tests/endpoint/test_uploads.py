@@ -218,7 +218,7 @@ class OnCluster(unittest.TestCase):
         entries = {e["name"]: e for e in header["tensors"]}
         self.assertTrue(torch.equal(downloads.read_tensor(self.client, header["id"], entries["large"]), LARGE))
         with mock.patch.object(downloads, "RANGE_BYTES", 6 << 10):
-            got = downloads.read_tensor(self.client, header["id"], entries["layer.weight"], torch.bfloat16)
-        self.assertTrue(torch.equal(got, (CODES.float() * 0.3).bfloat16()))
+            got = downloads.read_tensor(self.client, header["id"], entries["layer.weight"])
+        self.assertTrue(torch.equal(got, CODES.float() * 0.3))
         with self.assertRaisesRegex(ClusterError, "whole blocks within it"):
             self.client.get(f"/v1/files/tensor?id={header['id']}&name=large&first={len(LARGE)}&count=1")
