@@ -83,9 +83,12 @@ class DirectChild(Worker, SharedRig):
     HAS_TWO_GPUS = True
 
     def test_a_history_has_all_messages(self):
-        self.assertEqual([self.send("ChatSampler") for _ in range(3)], [False] * 3)
+        self.assertEqual([self.send("ChatSampler") for _ in range(2)], [False] * 2)
         self.assert_log_has("ComfyUI runs ChatSampler itself.*changes the variable remembering.HISTORY")
         self.assert_tab_shows(r"ChatSampler[^']*changes the variable remembering.HISTORY")
+        prompt = make_prompt(sampler=make_sampler("ChatSampler"))  # Run on would now give it a split model.
+        result = self.rig.run_queue([make_prompt(), prompt])[1]
+        self.assertLess(measure_error(result.values, self.rig.alone.run(prompt).values), MAX_ROUNDING)
 
     def test_the_tab_names_a_node_that_cannot_be_compared(self):
         for sampler, cause in (

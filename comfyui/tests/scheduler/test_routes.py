@@ -646,8 +646,9 @@ class RestartBesideGuest(Routes):
         placement = self.ask(events.PlacementAsked(), actions.Placed).placement
         self.assertEqual((placement.gpu, placement.engine), (ATTIC, Engine.AGENT))
 
-    def test_no_agent_repeats_a_packs_patch_after_the_guests_job_has_failed(self):
-        self.enterContext(mock.patch.dict(CLASSES, AllowedPatch=NodeClass(("MODEL",), is_for_consenting_guests=True)))
+    def test_no_agent_repeats_a_changing_patch_after_the_guests_job_has_failed(self):
+        kind = NodeClass(("MODEL",), is_for_consenting_guests=True, may_change=True)
+        self.enterContext(mock.patch.dict(CLASSES, AllowedPatch=kind))
         self.assertIs(self.restart_prompt(**self.PATCHED).engine, Engine.COMFYUI)
         while self.ask(events.TurnReached(), actions.Decision).choice is actions.Choice.WAIT:
             self.wait(0.25)

@@ -320,7 +320,8 @@ class Evenings(unittest.TestCase):
     def test_a_packs_patch_prevents_the_move_only_if_a_restart_could_not_repeat_it(self):
         model = Model("video with a kernel", steps=4, step_seconds=25, load_seconds=20)
         self.assertEqual(self.list_routes([2.8], model, "SageAttention"), [HERE, TOGETHER])
-        self.assertEqual(self.list_routes([2.8], model, "Cycler", may_change=True), [HERE, HERE])
+        other = model._replace(name="patched video")  # Plans are cached by the model's name.
+        self.assertEqual(self.list_routes([2.8], other, "Cycler", may_change=True), [HERE, HERE])
 
 
 class Rules(unittest.TestCase):

@@ -41,8 +41,6 @@ type Comparison struct {
 
 	// Approximations are the methods that would make one image faster than Distorch, the fastest first.
 	Approximations []Approximation `json:"approximations,omitempty"`
-
-	hasWorkers bool // the queue needs the workflow's own loaders
 }
 
 // compare decides which parts of a workflow stay inside ComfyUI, places the others with [Place], and compares the
@@ -114,7 +112,7 @@ func (c *Comparison) addQueue(workers []worker) {
 		return
 	}
 	if seconds, devices := forecastQueue(workers); seconds*MinSpeedup <= c.Distorch.ImageSeconds {
-		c.Distorch.QueueImageSeconds, c.QueueDevices, c.hasWorkers = seconds, devices, true
+		c.Distorch.QueueImageSeconds, c.QueueDevices = seconds, devices
 	}
 }
 

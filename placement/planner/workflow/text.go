@@ -46,10 +46,15 @@ func (c *Comparison) sentence(noun string) string {
 	return fmt.Sprintf("Against ComfyUI alone on %s, one %s is %s, and %s is %s.", c.Node, noun, CompareSpeed(c.Speedup, false), c.DescribeQueue(), CompareSpeed(c.QueueSpeedup, false))
 }
 
+// hasWorkers reports whether workers compute the queue. Otherwise its prompts take as long as single ones.
+func (c *Comparison) hasWorkers() bool {
+	return c.Distorch.QueueImageSeconds < c.Distorch.ImageSeconds
+}
+
 // DescribeQueue names the queue that the forecast holds for. ComfyUI runs prompts with distorch's loaders one after
 // another, so only a workflow with its own loaders gets workers.
 func (c *Comparison) DescribeQueue() string {
-	if c.hasWorkers {
+	if c.hasWorkers() {
 		return "a queue with your own loaders"
 	}
 	return "a queue"
@@ -58,7 +63,7 @@ func (c *Comparison) DescribeQueue() string {
 func (c *Comparison) isAllKept() bool { return slices.Contains(c.Keep, Diffusion) }
 
 // UsesCluster reports whether one image or a queue leaves ComfyUI.
-func (c *Comparison) UsesCluster() bool { return !c.isAllKept() || c.hasWorkers }
+func (c *Comparison) UsesCluster() bool { return !c.isAllKept() || c.hasWorkers() }
 
 // Advice says which loaders to keep. It is empty if all parts belong on the cluster.
 func (c *Comparison) Advice() string {
@@ -103,7 +108,7 @@ func (c *Comparison) Lines() (lines []string) {
 	if c.UsesCluster() {
 		lines = append(lines, "queue: one ComfyUI's prompts are sampled on "+listDevices(c.QueueDevices))
 	}
-	if c.hasWorkers {
+	if c.hasWorkers() {
 		lines = append(lines, `queue: that needs "Use my other GPUs" with your own loaders, and a worker on each other GPU`)
 	}
 	if c.FileCopy != nil {
