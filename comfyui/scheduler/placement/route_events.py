@@ -26,9 +26,9 @@ from .routes import Cause, Engine, Route, Situation
 
 # A prompt's route waits at most so long for each of these.
 ESTIMATE_SECONDS = 1.0
-NEED_SECONDS = 10.0  # For estimates, if ComfyUI cannot compute the prompt anyway.
-QUEUE_SECONDS = 0.3  # For the rest of a queue that no client has announced, before the GPUs change their owners.
-LISTING_SECONDS = 15.0  # For the GPU that had its workflow or its image, once, soon after ComfyUI's start.
+NEED_SECONDS = 10.0  # It replaces ESTIMATE_SECONDS if ComfyUI cannot compute the prompt anyway.
+QUEUE_SECONDS = 0.3  # The rest of an unannounced queue may arrive before the GPUs change their owners.
+LISTING_SECONDS = 15.0  # Soon after ComfyUI's start, one prompt waits for its earlier GPU to be listed.
 STARTUP_SECONDS = 60.0
 SAVE_SECONDS = 60.0  # The origins are stored this often during a queue.
 PLANNED_PROMPTS = 4  # So many queued prompts get their estimates before their turn.
@@ -120,12 +120,12 @@ def _explain_staying(state: State, plan: Plan, route: Route, node: str) -> str:
     moves_node = node in split.nodes if is_split and split else job is not None and job.runs(node)
     if node and not moves_node:
         return Reason.RUNS_ONLY_HERE(node=graph.describe_node(plan.prompt, node))
-    return explain_untried(state, plan) if is_split else ""
+    return explain_rerun(state, plan, node) if is_split else ""
 
 
-def explain_untried(state: State, plan: Plan) -> str:
+def explain_rerun(state: State, plan: Plan, *failed_nodes: str) -> str:
     """Returns a clause if a restart with a split model would repeat a node that may have side effects, or ""."""
-    node = state.switch.find_untried_node(plan)
+    node = state.switch.find_reruns(plan).find_obstacle(failed_nodes)
     return node and Reason.WOULD_RUN_TWICE(node=node)
 
 
