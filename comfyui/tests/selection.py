@@ -25,13 +25,25 @@ def is_folder(name):
     return (LONG_TESTS.parent / name / "__init__.py").is_file()
 
 
+def is_in_folders(test, folders):
+    """A test belongs to its own folder, and to the one that its class may name."""
+    return test.id().partition(".")[0] in folders or getattr(test, "ALSO_IN_FOLDER", None) in folders
+
+
+def is_named(test, name):
+    return f"{test.id()}.".startswith(f"{name}.")
+
+
+def list_long_names():
+    return [name for name in LONG_TESTS.read_text(encoding="utf-8").splitlines() if name and not name.startswith("#")]
+
+
 def omit_long_tests(tests):
-    for name in LONG_TESTS.read_text(encoding="utf-8").splitlines():
-        if name and not name.startswith("#"):
-            others = [test for test in tests if not f"{test.id()}.".startswith(f"{name}.")]
-            if len(others) == len(tests):
-                raise SystemExit(f"{LONG_TESTS} lists {name}, which matches no test: correct or delete the line")
-            tests = others
+    for name in list_long_names():
+        others = [test for test in tests if not is_named(test, name)]
+        if len(others) == len(tests):
+            raise SystemExit(f"{LONG_TESTS} lists {name}, which matches no test: correct or delete the line")
+        tests = others
     return tests
 
 
@@ -47,8 +59,6 @@ def load(arguments):
         if options.short or options.without:
             parser.error(f"{others[0]} is not a folder of tests, which --short and --without need")
         return loader.loadTestsFromNames(map(add_folder, options.names))
-    if len(options.names) == 1 and not (options.short or options.without):
-        return loader.discover(str(LONG_TESTS.parent / options.names[0]), top_level_dir=str(LONG_TESTS.parent))
     suite = loader.discover(str(LONG_TESTS.parent))
     if loader.errors:
         return suite
@@ -57,5 +67,5 @@ def load(arguments):
         tests = omit_long_tests(tests)
         print("The tests in long_tests.txt do not run. make test-pack runs them too.")
     if options.names:
-        tests = [test for test in tests if (test.id().partition(".")[0] in options.names) != options.without]
+        tests = [test for test in tests if is_in_folders(test, options.names) != options.without]
     return unittest.TestSuite(tests)

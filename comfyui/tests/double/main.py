@@ -4,9 +4,13 @@
 """Double: ComfyUI's program. It starts in ComfyUI's order, and has the side effects that a child must avoid."""
 
 # ruff: noqa: E402, I001
+import gc
+
 import comfy.options
 
 comfy.options.enable_args_parsing()
+if __name__ == "__main__":
+    gc.disable()  # Unlike ComfyUI, it starts without collections, because the tests start it dozens of times.
 
 import asyncio
 import logging
@@ -106,4 +110,5 @@ set_folders()
 
 if __name__ == "__main__":
     event_loop, _, start_all = start_comfyui()
+    gc.enable()
     event_loop.run_until_complete(start_all())

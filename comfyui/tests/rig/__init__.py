@@ -22,6 +22,7 @@ import tempfile
 from unittest import mock
 
 import script
+import sources
 import test_cluster
 
 from comfyui.setup import switch
@@ -50,13 +51,15 @@ def prepare_template():
     """Returns a folder with the double and the pack, and with bytecode as a user's ComfyUI has it.
 
     Otherwise each ComfyUI and each child would compile the pack. A copy keeps the files' times, and so valid bytecode.
+    The checkout keeps the bytecode for the next run. A file with a warning gets none, which would hide the warning.
     """
+    files = [*sources.list_files(), TESTS / "double"]
+    subprocess.run([PYTHON, "-W", "error::SyntaxWarning", "-m", "compileall", "-q", *files], check=True)
     folder = pathlib.Path(tempfile.mkdtemp(prefix="distorch-template-"))
     atexit.register(shutil.rmtree, folder)
-    unused = shutil.ignore_patterns("tests", "example_workflows", "__pycache__")
+    unused = shutil.ignore_patterns("tests", "example_workflows")
     shutil.copytree(TESTS / "double", folder / "ComfyUI", ignore=unused)
     shutil.copytree(TESTS.parent, folder / "ComfyUI" / "custom_nodes" / "distorch", ignore=unused)
-    subprocess.run([PYTHON, "-m", "compileall", "-q", folder], check=True)
     return folder / "ComfyUI"
 
 

@@ -28,6 +28,7 @@ def measure_error(values, expected):
 class SharedRig(unittest.TestCase):
     """Runs its tests on one of the two rigs that all modules share. It restores the settings and the probe."""
 
+    ALSO_IN_FOLDER = "queues"  # For selection.py. Another process would have to start the rigs again.
     HAS_TWO_GPUS = False  # The worker is then a child on this PC, which may run all packs' nodes, and not a guest.
 
     @classmethod
