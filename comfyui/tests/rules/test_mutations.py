@@ -20,3 +20,10 @@ class Table(unittest.TestCase):
                     (loader.loadTestsFromName(selection.add_folder(fault.test)).countTestCases(), loader.errors),
                     (1, []),
                 )
+
+    def test_the_short_suite_catches_each_fault(self):
+        long_names = selection.list_long_names()
+        for name, fault in mutations.FAULTS.items():
+            (test,) = selection.flatten([unittest.TestLoader().loadTestsFromName(selection.add_folder(fault.test))])
+            listed = [long_name for long_name in long_names if selection.is_named(test, long_name)]
+            self.assertEqual(listed, [], f"long_tests.txt omits the test of the fault {name}: delete that line")
