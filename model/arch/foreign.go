@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 )
 
 // Foreign is a kind of file that this build can name but not run. A marker that begins with a dot matches the end
@@ -70,12 +71,9 @@ func (k Known) refuse(own map[string]Tensor) error {
 func (k Known) incomplete(own map[string]Tensor) (Family, string) {
 	have := kinds(SortedKeys(own))
 	for _, f := range k.Families {
-		if len(lacking(f, have)) > 0 {
-			continue
-		}
 		for _, marker := range f.Markers() {
 			_, there := own[marker]
-			if _, kind := slices.BinarySearch(have, kinds([]string{marker})[0]); kind && !there {
+			if _, kind := slices.BinarySearch(have, kinds([]string{marker})[0]); kind && !there && len(lacking(f, have)) == 0 {
 				return f, marker
 			}
 		}
@@ -123,8 +121,17 @@ func nearest(names []string, families []Family) string {
 	return b.String()
 }
 
-// kindsOf returns the kinds of tensors that every file of a family has.
-func kindsOf(f Family) []string { return kinds(SortedKeys(f.Smallest().Build(Options{}).Weights())) }
+// kindsByFamily memoises kindsOf by a family's name. Each unknown file of a folder is compared with all families.
+var kindsByFamily sync.Map
+
+// kindsOf returns the kinds of tensors that every file of a family has. Callers must not change the result.
+func kindsOf(f Family) []string {
+	all, ok := kindsByFamily.Load(f.Name())
+	if !ok {
+		all, _ = kindsByFamily.LoadOrStore(f.Name(), kinds(SortedKeys(f.Smallest().Build(Options{}).Weights())))
+	}
+	return all.([]string)
+}
 
 // lacking returns the family's required kinds of tensors that are missing from have, under both its own and
 // diffusers' names.
