@@ -96,6 +96,9 @@ clean: ## remove what was built; the caches stay (delete .cache and ~/.cache/dis
 # By default a compiler is searched for, and a warning reports that none was found.
 NVML_CC :=
 
+# SITE=none omits the hardware guide from make dist.
+SITE :=
+
 # The PyPI project of the wheels. Without it, neither they nor the Comfy Registry's pack are built.
 # It has no default, because that pack installs whatever the owner of this name publishes.
 WHEEL_NAME :=
@@ -107,7 +110,7 @@ dist: ## archives, packages, image, chart, install scripts and hardware guide of
 	@mkdir -p $(CACHE)/bin
 	$(GO) -C tools build -o $(CACHE)/bin/ github.com/goreleaser/nfpm/v2/cmd/nfpm ./image ./packaging
 	$(PACKAGING) $(SYSTEMS)
-	@$(MAKE) --no-print-directory site
+	$(if $(filter none,$(SITE)),,@$(MAKE) --no-print-directory site)
 	@ls -l dist
 
 pack-archive: $(if $(PROGRAM),,$(BIN)/distorch) ## only distorch-comfyui-OS-ARCH.zip, of bin/distorch or of PROGRAM=FILE, into dist/ or OUT=DIR; WHEEL_NAME=NAME adds its wheel and the Registry's pack
@@ -139,7 +142,8 @@ image-push: ## REGISTRY=HOST/PATH: both to a registry, as `docker login` or `pod
 lock = $(if $(shell mkdir -p '$(STORE)/tests' && command -v flock),flock -o '$(STORE)/tests/$1.lock')
 # The short form draws 30 inputs for each property instead of 100.
 testsum = GOGC=400 $(if $(short),RAPID_CHECKS=30) $(lock) $(GO) run ./test/support/testsum -binaries '$(STORE)/tests/$1' -vet=off -p 4 -parallel 4 -shuffle=$(SEED) -timeout=20m \
-	$(if $(short),-exec 'sh "$(CURDIR)/test/support/testsum/short.sh"')
+	$(SHORT_FLAGS)
+SHORT_FLAGS = $(if $(short),-exec 'sh "$(CURDIR)/test/support/testsum/short.sh"')
 PKG ?= ./...
 any-of = $(subst $() ,|,$(strip $1))
 SLOWEST = $(call read-list,test/packages/slowest.txt)
@@ -168,7 +172,7 @@ check-pack-processes:
 
 check-pack-others:
 	@$(MAKE) --no-print-directory test-pack TESTS=short PACK='--without children endpoint models queues'
-	@$(MAKE) --no-print-directory test-pack TESTS=all PACK=test_queue.Queue
+	@$(MAKE) --no-print-directory test-pack TESTS=all PACK='test_queue.Queue test_released_names test_http_routes.RunningComfyUI'
 
 test-all: ## every test: .ci/full
 	.ci/full
@@ -180,7 +184,7 @@ UNINSTRUMENTED = $(call read-list,test/packages/uninstrumented.txt)
 
 # Fewer tests run at a time here, because the detector slows those that use real time. By default
 # it also makes every process sleep for 1 s at its exit, and the scripts start hundreds.
-race = LONG_TESTS='long_tests.txt long_race_tests.txt' CGO_ENABLED=1 CGO_CFLAGS="$${CGO_CFLAGS:--O2 -g -Wno-deprecated-declarations}" GORACE="atexit_sleep_ms=0 $$GORACE" \
+race = LONG_TESTS='long_tests.txt long_repeat_tests.txt' CGO_ENABLED=1 CGO_CFLAGS="$${CGO_CFLAGS:--O2 -g -Wno-deprecated-declarations}" GORACE="atexit_sleep_ms=0 $$GORACE" \
 	$(call testsum,race) -race $(patsubst %,-gcflags=%=-race=false,$(UNINSTRUMENTED)) -p 2 -parallel 2 \
 	-skip '$(call any-of,$(NO_RACE_TESTS))' $(TESTFLAGS) --
 
@@ -206,12 +210,12 @@ $(TORCH_SUITES): provide-venv
 # PyTorch's idle threads would spin, and take the cores from the other tests.
 $(TORCH_SUITES) test-golden: export OMP_WAIT_POLICY := passive
 
-# Each has its own binaries, because make -j runs them at the same time.
+# Each has its own binaries, because make -j runs them at the same time. The named tests use those of make test.
 test-torch-engine:
 	$(call testsum,$@) $(TESTFLAGS) -- ./agent/engine/torch
 
 test-torch-named:
-	$(call testsum,$@) -run PyTorch $(TESTFLAGS) -- $$(grep -rl --include='*_test.go' '^func Test.*PyTorch' ./agent ./cmd ./coordinator ./internal ./transport ./verify | sed 's|/[^/]*$$||' | grep -v engine/torch | sort -u)
+	$(call testsum,go) -run PyTorch $(TESTFLAGS) -- $$(grep -rl --include='*_test.go' '^func Test.*PyTorch' ./agent ./cmd ./coordinator ./internal ./transport ./verify | sed 's|/[^/]*$$||' | grep -v engine/torch | sort -u)
 
 test-torch-repeated:
 	DISTORCH_TEST_ENGINE=torch $(call testsum,$@) -skip '$(call any-of,$(NOT_REPEATED))' $(if $(short),-run TestGoldenCases) $(TESTFLAGS) -- $(if $(short),,./agent/stage) ./verify
@@ -226,11 +230,12 @@ test-pack: $(BIN)/distorch provide-venv ## the ComfyUI node pack on a double of 
 
 # The pack and the PyTorch worker run in users' own Pythons. These are the ends of ComfyUI's range.
 USER_PYTHONS := 3.10 3.15
+USER_PYTHON_CASES = $(if $(short),flux/dev-bf16 flux/fp8-scaled flux/lora-kohya flux/masked,flux)
 test-pythons: $(BIN)/distorch provide-venv $(USER_PYTHONS:%=provide-venv-%) ## the node pack and the PyTorch worker in the oldest and the newest Python
 	for python in $(USER_PYTHONS:%=$(CACHE)/venv-%/bin/python); do \
-		./$(BIN)/distorch verify --engine torch --python $$python --device cpu model/arch/testdata/golden/flux && \
+		./$(BIN)/distorch verify --engine torch --python $$python --device cpu $(USER_PYTHON_CASES:%=model/arch/testdata/golden/%) && \
 		DISTORCH_TEST_COMFYUI_PYTHON=$$python DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch $(CACHE)/venv/bin/python comfyui/tests/run.py \
-			$(call read-list,comfyui/tests/every_python.txt) || exit 1; \
+			$(call read-list,comfyui/tests/every_python.txt $(if $(short),,comfyui/tests/every_python_long.txt)) || exit 1; \
 	done
 
 # With UV_PYTHON= on the command line, uv also downloads Python, from a host other than PyPI.
@@ -241,14 +246,17 @@ test-uv: ## the setup page's installation with the real uv and a real PyTorch fr
 test-large: $(BIN)/distorch provide-venv ## two results of 1.3 GB through the node pack and a real cluster (Linux, 10 GB of RAM)
 	DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch $(CACHE)/venv/bin/python comfyui/tests/run.py large_result
 
+# $(call test-tool,MODULE) runs the tests of another module, and keeps its binaries as testsum does.
+# Without -count=1 go would not see that the chart or the program has changed.
+test-tool = GOGC=400 $(call lock,tools) $(GO) -C $1 test -o '$(STORE)/tests/tools/' -ldflags='-s -w' -count=1 $(SHORT_FLAGS)
+
 # helm brings Kubernetes' client, so it has a module of its own. The first time compiles
 # both, for a minute or two; what tools/kube compiled is taken with the same versions.
-# Without -count=1 go would not see that the chart has changed.
 test-chart: ## what the Helm chart writes, for each file of values in charts/distorch/ci, read as Kubernetes would
-	$(GO) -C tools/chart test -count=1 ./...
+	$(call test-tool,tools/chart) ./...
 
 test-image: $(BIN)/distorch ## the container image: its program run from nothing else, its NVML build on an imitated library, and a push (Linux, needs a C compiler)
-	DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch $(GO) -C tools test -count=1 ./image ./packaging
+	DISTORCH_BIN=$(CURDIR)/$(BIN)/distorch $(call test-tool,tools) ./image ./packaging
 
 test-chaos: $(BIN)/distorch-chaos ## 37 faults on five kinds of cluster in network namespaces (Linux, as root), and 28 on the queue
 	$(GO) run ./test/chaos -seeds $(if $(short),1-4,1-37) -again -where-possible $(CHAOSFLAGS)

@@ -13,7 +13,7 @@ part_race() { make test-race TESTS="$TESTS"; }
 part_torch() { make --keep-going -j2 --output-sync test-torch TESTS="$TESTS"; }
 part_pack() { make test-pack TESTS="$TESTS" PACK='--without queues'; }
 part_queues() { make test-pack TESTS="$TESTS" PACK=queues; }
-part_pythons() { make test-pythons; }
+part_pythons() { make test-pythons TESTS="$TESTS"; }
 part_large() { make test-large; }
 part_uv() { make test-uv; }
 part_chart() { make test-chart; }
@@ -25,11 +25,11 @@ part_s3() { make test-s3; }
 part_fuzz() { make fuzz; }
 part_seeds() { make --keep-going test-days chaos chaos-queue; }
 
-# test-image links the NVML build, so the short form does not link and compress it again.
+# The short form omits the NVML build, which compiles most packages again, and the hardware guide, which page builds.
 part_install() {
-	local nvml_cc=
-	[ "$TESTS" != short ] || nvml_cc=none
-	make test-image dist SYSTEMS="linux/$(go env GOARCH)" NVML_CC="$nvml_cc"
+	local omitted=
+	[ "$TESTS" != short ] || omitted=none
+	make test-image dist TESTS="$TESTS" SYSTEMS="linux/$(go env GOARCH)" NVML_CC="$omitted" SITE="$omitted"
 	DISTORCH_BIN_DIR="$scratch" sh dist/install.sh
 	"$scratch/distorch" quickstart --out "$scratch/out"
 }

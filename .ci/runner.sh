@@ -27,14 +27,17 @@ run_parts() {
 	done
 }
 
-# start_parts NICENESS NAME... runs parts in order, in the background.
+# start_parts NICENESS NAME... runs parts in order, in the background. It omits those that another call has begun.
 start_parts() {
 	set -m # gives them a process group of their own
 	(
 		set +m
 		[ "$1" = 0 ] || renice -n "$1" -p "$BASHPID" >/dev/null
-		run_parts "${@:2}"
-	) </dev/null >"$scratch/background-$2.log" 2>&1 &
+		for part in "${@:2}"; do
+			mkdir "$scratch/begun-$part" 2>/dev/null || continue
+			run_parts "$part"
+		done
+	) </dev/null >"$scratch/background-${#background[@]}.log" 2>&1 &
 	set +m
 	background+=($!)
 }

@@ -19,7 +19,7 @@ func TestLongTestsExist(t *testing.T) {
 	sources(t, func(name string, _ fs.FileInfo) {
 		if strings.HasSuffix(name, "_test.go") {
 			tests[path.Dir(name)] += contents(t, name)
-		} else if base := path.Base(name); base == "long_tests.txt" || base == "long_race_tests.txt" || base == "no_race_tests.txt" {
+		} else if base := path.Base(name); base == "long_tests.txt" || base == "long_repeat_tests.txt" || base == "no_race_tests.txt" {
 			lists = append(lists, name)
 		}
 	})

@@ -12,6 +12,7 @@ import { promisify } from "node:util";
 import { audit, launch, openPage, press, settle, show, signIn } from "./harness/browser.mjs";
 import { Cluster, freeAddress, root, until } from "./harness/cluster.mjs";
 import { ScriptedCoordinator } from "./harness/scripted.mjs";
+import { slowTest } from "./harness/selection.mjs";
 
 let browser;
 before(async () => {
@@ -134,7 +135,7 @@ async function startBucket(t) {
   return bucket;
 }
 
-test("the page and the command say why a real queue cannot advance", async (t) => {
+slowTest("the page and the command say why a real queue cannot advance", async (t) => {
   const [api, bucket] = [await freeAddress(), await startBucket(t)];
   const options = { machines: 0, coordinatorArgs: ["--comfy-listen", api], coordinatorEnv: bucket.env };
   const cluster = await Cluster.start(options);

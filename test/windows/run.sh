@@ -11,6 +11,8 @@ selection=$2
 shift 2
 export WINE_DIR="$store/wine"
 binaries=$store/tests/windows
+export LONG_TESTS='long_tests.txt long_repeat_tests.txt' # for short.sh
+[ "${TESTS:-}" != short ] || export RAPID_CHECKS=30
 
 if [ "$selection" = all ]; then
 	failed=

@@ -17,7 +17,7 @@ isolated() {
 		WINEDLLOVERRIDES="mscoree,mshtml,winemenubuilder.exe,winedbg.exe,winewayland.drv,winex11.drv=;$runtime=n,b" \
 		KMP_AFFINITY=disabled OMP_WAIT_POLICY=passive \
 		${WINE_PYTHON:+"DISTORCH_TEST_PYTHON=$WINE_PYTHON"} ${WINE_COMFYUI_PROFILE:+"COMFYUI_PROFILE=$WINE_COMFYUI_PROFILE"} \
-		GOGC=400 RAPID_SEED="${RAPID_SEED:-1}" DISTORCH_BIN="Z:$WINE_DIR/distorch.exe" "$@"
+		GOGC=400 RAPID_SEED="${RAPID_SEED:-1}" RAPID_CHECKS="${RAPID_CHECKS:-100}" DISTORCH_BIN="Z:$WINE_DIR/distorch.exe" "$@"
 }
 
 if [ "$1" != --boot ]; then

@@ -115,9 +115,12 @@ class Compilers(unittest.TestCase):
         self.assertEqual(self.run_child(INDUCTOR)["values"], [1, 3, 5])
         self.assertTrue(list(self.cache.glob("inductor/*/*.so")))
 
-    def test_both_compile_within_a_guests_limits_on_reads(self):
+    def test_triton_compiles_within_a_guests_limits_on_reads(self):
         self.enterContext(mock.patch.dict(os.environ, PATH=os.defpath))  # A guest can read only the system's compiler.
         self.assertEqual(self.run_child(TRITON, child=GUEST), {"is_confined": True, "magic": "ELF"})
+
+    def test_inductor_compiles_within_a_guests_limits_on_reads(self):
+        self.enterContext(mock.patch.dict(os.environ, PATH=os.defpath))
         self.assertEqual(self.run_child(INDUCTOR, child=GUEST), {"is_confined": True, "values": [1, 3, 5]})
 
     def test_a_compiler_ends_with_a_killed_child(self):
