@@ -248,7 +248,7 @@ test-large: $(BIN)/distorch provide-venv ## two results of 1.3 GB through the no
 
 # $(call test-tool,MODULE) runs the tests of another module, and keeps its binaries as testsum does.
 # Without -count=1 go would not see that the chart or the program has changed.
-test-tool = GOGC=400 $(call lock,tools) $(GO) -C $1 test -o '$(STORE)/tests/tools/' -ldflags='-s -w' -count=1 $(SHORT_FLAGS)
+test-tool = GOGC=400 $(call lock,$(notdir $1)) $(GO) -C $1 test -o '$(STORE)/tests/tools/' -ldflags='-s -w' -count=1 $(SHORT_FLAGS)
 
 # helm brings Kubernetes' client, so it has a module of its own. The first time compiles
 # both, for a minute or two; what tools/kube compiled is taken with the same versions.

@@ -45,7 +45,7 @@ func (s batchSite) start(log string, args ...string) *exec.Cmd {
 	}
 	defer out.Close()
 	cmd.Dir, cmd.Stdout, cmd.Stderr = s.dir, out, out
-	cmd.Env = append(os.Environ(), "DISTORCH_DATA_DIR="+filepath.Join(s.dir, "data"), "DISTORCH_CLIENT_COORDINATOR="+s.ports[0])
+	cmd.Env = append(os.Environ(), cluster.FixedRates, "DISTORCH_DATA_DIR="+filepath.Join(s.dir, "data"), "DISTORCH_CLIENT_COORDINATOR="+s.ports[0])
 	if err := cmd.Start(); err != nil {
 		s.Fatal(err)
 	}

@@ -152,7 +152,7 @@ func testDamagedCopy(t *testing.T) {
 		if err := os.WriteFile(copied, bad, 0o600); err != nil {
 			t.Fatal(err)
 		}
-		tick := time.NewTicker(50 * time.Millisecond)
+		tick := time.NewTicker(time.Second) // each poll reads the whole model
 		defer tick.Stop()
 		for deadline := time.Now().Add(time.Minute); ; <-tick.C { // the nodes look through their folders by themselves
 			got, err := os.ReadFile(copied)
