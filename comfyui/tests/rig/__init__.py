@@ -57,7 +57,7 @@ def prepare_template():
     subprocess.run([PYTHON, "-W", "error::SyntaxWarning", "-m", "compileall", "-q", *files], check=True)
     folder = pathlib.Path(tempfile.mkdtemp(prefix="distorch-template-"))
     atexit.register(shutil.rmtree, folder)
-    unused = shutil.ignore_patterns("tests", "example_workflows")
+    unused = shutil.ignore_patterns("tests", "example_workflows", "*.pyc.*")  # Another run may be writing bytecode.
     shutil.copytree(TESTS / "double", folder / "ComfyUI", ignore=unused)
     shutil.copytree(TESTS.parent, folder / "ComfyUI" / "custom_nodes" / "distorch", ignore=unused)
     return folder / "ComfyUI"
