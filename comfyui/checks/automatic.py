@@ -15,7 +15,7 @@ from ..lru import LRU
 from ..node_outputs.calls import first_steps
 from ..node_outputs.calls import results as call_results
 from ..node_outputs.calls.first_steps import Forward
-from ..node_outputs.outputs import replaced_code, results
+from ..node_outputs.outputs import replaced_code
 from ..prompts import graph
 from ..scheduler.gpus import GPU, Household, Identity
 from ..scheduler.placement import pins
@@ -131,7 +131,7 @@ class Checker:
         assert job.reference is not None
         own = repeats.read_own(job)
         cause = "its version of ComfyUI" if has_other_version else _find_other_cause(job, repeat)
-        replaced = next((label for label in own.code if label != replaced_code.FP16_LABEL), "")
+        replaced = next((label for label in own.code if not label.startswith(replaced_code.SETTING_PREFIX)), "")
         pack_code = f"the node {self.histories.pack_node}" if self.histories.pack_node else replaced
         findings = []
         for node in sorted(job.reference.nodes & repeat.nodes.keys()):
@@ -256,8 +256,9 @@ def _find_other_cause(job: Job, repeat: Repeat) -> str:
     """Returns what could explain a difference in any node, or ""."""
     if repeats.has_changed_files(job):
         return model_changes.CHANGED_FILE
-    labels = (results.find_difference(dict(repeats.read_own(job).code), code) for code in repeat.codes)
-    return next(filter(None, labels), "")[:MAX_CAUSE_CHARACTERS]
+    own = repeats.read_own(job).code
+    labels = (label for code in repeat.codes for label in replaced_code.explain_differences(own, code))
+    return next(labels, "")[:MAX_CAUSE_CHARACTERS]
 
 
 def _compare_outputs(own: OwnResult, result: Any, pack_code: str) -> Finding:

@@ -46,6 +46,7 @@ class OutputAdoption(JobReader):
         self._stateful: list[absent.SkippedNode] = []  # See results.Result.leaves_state.
         self._keys: dict[str, lineage.Key] = {}  # The child's key of each adopted node.
         self._unreceived: dict[str, list[Any]] = {}  # The outputs of each adopted node, until a node receives one.
+        self._other_code: dict[str, str] = {}  # The result of replaced_code.explain_differences for the present node.
 
     async def run(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
         """Returns the result of get_output_data."""
@@ -104,6 +105,7 @@ class OutputAdoption(JobReader):
         result: results.Result | None = of_job.read_result(node) or self._note_lost(node)
         if result is None:
             return None
+        self._require_unused(result)
         self._compare_variables(node, instance, result["variables"])
         self._compare_result(node, result)
         if callback and result["last_step"]:
@@ -178,19 +180,17 @@ class OutputAdoption(JobReader):
             self._compare_code(of_child)
 
     def _compare_code(self, of_child: results.Conditions) -> None:
-        """Accepts other replaced functions only from a worker that has repeated this workflow with them."""
-        job = self._job
-        own = self._tracer.code.describe()
-        if not (label := results.find_difference(own, of_child["code"])):
-            return
-        cause = f"{label}, which differs between ComfyUI and the child process"
-        found = replaced_code.compare(own, of_child["code"])
-        if found is None or not found.name_proof(job.plan, job.worker_kind):
-            raise Difference(cause, has_other_data=True)
-        if self._dispatcher.query(lambda state: state.proofs.covers(job.gpu, job.worker_kind, job.plan, found)):
-            return
-        self._dispatcher.post(events.ReplacementsRead(job.gpu, found))
-        raise Miss(f"its job cannot be used, because of {cause}")
+        """A setting or a global hook must be equal. Only the node's result shows whether a function is unused."""
+        self._other_code = replaced_code.explain_differences(self._tracer.code.describe(), of_child["code"])
+        for label, cause in self._other_code.items():
+            if not replaced_code.is_function(label):
+                raise Difference(cause, has_other_data=True)
+
+    def _require_unused(self, result: results.Result) -> None:
+        """The worker restarts after such a miss, because only an earlier job may have used that function."""
+        for label, cause in self._other_code.items():
+            if label not in result["unused_code"]:
+                raise Difference(cause, has_other_data=True, is_stale=True)
 
     def _compare_variables(self, node: str, instance: Any, used: usage.Usage) -> None:
         """A change is no Difference, because the child keeps its models. It may only have filled a cache."""

@@ -41,7 +41,7 @@ class ReferenceRecorder:
         self._loaded_files = running.loaded_files
         self._is_complete = is_complete
         self._free_bytes = answers.MAX_BYTES if is_complete else MAX_SPOT_CHECK_BYTES
-        self._samplings: dict[str, OwnResult] = {}  # By node: its first sampling, whose value stands for the outputs.
+        self._samplings: dict[str, OwnResult] = {}  # By node: its first sampling, without outputs.
 
     @classmethod
     def begin(cls, dispatcher: Dispatcher, running: RunningPrompt, is_shared: bool = False) -> ReferenceRecorder | None:
@@ -67,9 +67,8 @@ class ReferenceRecorder:
 
         value, steps = first_steps.record(call, self._is_complete, describe_model, run)
         with logging_errors():
-            kept = [[part.to("cpu", copy=True) for part in keys.list_parts(value)]] if self._is_complete else []
-            if self._reserve([steps, kept]):
-                self._samplings[node] = OwnResult([*kept], steps, next(iter(models), None))
+            if self._reserve(steps):
+                self._samplings[node] = OwnResult([], steps, next(iter(models), None))
         return value
 
     def keep_only_rows(self, node: str, conditions: int, images: int) -> None:
@@ -90,7 +89,7 @@ class ReferenceRecorder:
             if (outputs := find_outputs(node)) is not None:
                 data = [listed if values.is_data(listed) else None for listed in outputs]
                 kept: list[Any] = data if self._reserve(data) else [None] * len(data)
-                results[node] = repeats.describe_own(kept, self._samplings.get(node))
+                results[node] = self._samplings.get(node, OwnResult([], None))._replace(outputs=kept)
         nodes = frozenset(node for node in results if self._can_compare(node, results))
         if self._is_complete or nodes:
             stamps = self._loaded_files.list_stamps({node: self._item.prompt[node] for node in plan.digests})

@@ -21,8 +21,9 @@ from ..comfy_internals.host.call_cache import Call
 from ..gain import wording
 from ..node_outputs.calls import first_steps, keys, results, surroundings
 from ..node_outputs.calls.description import NoKey
+from ..node_outputs.outputs import replaced_code
+from ..node_outputs.outputs.tracer import Tracer
 from ..node_outputs.variables import labels
-from ..node_outputs.variables.usage import OwnVariables, Usage
 from ..scheduler import events
 from ..scheduler.actions import Choice
 from ..scheduler.placement.division import Division, Partner, divide
@@ -79,7 +80,7 @@ class SharedSampling:
     """The call handler of one sampler's node. Only ComfyUI's execution thread uses it."""
 
     def __init__(
-        self, dispatcher: Dispatcher, call_keys: keys.Keys, variables: OwnVariables, node: str, partner: Partner
+        self, dispatcher: Dispatcher, call_keys: keys.Keys, tracer: Tracer, node: str, partner: Partner
     ) -> None:
         self.partner = partner
         self.is_divided = False  # At least one step was.
@@ -88,7 +89,7 @@ class SharedSampling:
         self.first_own_rows: tuple[int, int] | None = None
         self._dispatcher = dispatcher
         self._keys = call_keys
-        self._variables = variables
+        self._tracer = tracer
         self._node = node
         self._call: Call
         self._key: keys.Key
@@ -256,17 +257,22 @@ class SharedSampling:
         answer = self._await_answer(start - self._waited_seconds)
         self._waited_seconds += time.perf_counter() - start
         decoded: steps.Answer = payload.decode(answer or b"")
-        if decoded["variables"] is not None:
-            self._compare_variables(decoded["variables"])
+        if decoded["observed"] is not None:
+            self._compare_observed(decoded["observed"])
         outputs = decoded["outputs"]
         if [(output.shape, output.dtype) for output in outputs] != [(x.shape, x.dtype)] * count:
             raise ValueError("the rows have another shape or type")
         return outputs
 
-    def _compare_variables(self, used: Usage) -> None:
-        """Raises Unusable. The key covers only ComfyUI's code, but a pack's loader may have made the layers."""
+    def _compare_observed(self, observed: steps.Observed) -> None:
+        """Raises Unusable. The key covers only the code of the sampling, but a pack may have loaded the model."""
         assert self._job is not None
-        if label := used["changed"] or self._variables.find_difference(used, None, self._job.job.is_guest):
+        for label, cause in replaced_code.explain_differences(self._tracer.code.describe(), observed["code"]).items():
+            is_unused = replaced_code.is_function(label) and label in observed["unused_code"]
+            if not is_unused and label not in surroundings.CALLERS:  # The key covers the arguments that those pass on.
+                raise Unusable(Reason.OTHER_SAMPLING(difference=f"used {cause}"))
+        used = observed["variables"]
+        if label := used["changed"] or self._tracer.variables.find_difference(used, None, self._job.job.is_guest):
             raise Unusable(Reason.OTHER_SAMPLING(difference=f"another value of the variable {labels.show(label)}"))
 
     def _await_answer(self, waiting_since: float | None) -> bytes | None:

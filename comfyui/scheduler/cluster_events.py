@@ -82,7 +82,7 @@ def _forget_outdated_failures(state: State, previous: Household) -> None:
     for gpu in state.household.gpus:
         if gpu.accepts_guests and gpu.name not in had_guests:  # Its PC has restarted, perhaps after an update.
             state.backoffs.clear(Attempt.DIRECT, gpu=gpu.name)
-            state.proofs.forget_code(gpu.name)
+            state.proofs.versions.pop(gpu.name, None)  # The next job reports it again.
         if gpu.lost_cause:  # Its identity is incomplete until it is opened again.
             continue
         if state.identities.get(gpu.name, gpu.identity) != gpu.identity:

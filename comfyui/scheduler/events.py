@@ -18,7 +18,7 @@ from .placement.routes import Engine, GroupDoubt, Route
 from .queued import Held, Queued
 from .records import File
 from .retries.failures import Failure
-from .retries.proofs import GuestVersion, Replacements
+from .retries.proofs import GuestVersion
 from .timing.estimates import Estimates, Subject
 from .timing.times import StoredTimes
 from .workers.job import Job, Reference
@@ -207,13 +207,6 @@ class GuestRefused(Event):
 class GuestVersionRead(Event):
     gpu: str
     version: GuestVersion | None  # It is None if the guest has this PC's sources of ComfyUI.
-
-
-@dataclass(frozen=True)
-class ReplacementsRead(Event):
-    gpu: str
-    replacements: Replacements | None  # It is None if its worker has replaced the same functions as ComfyUI.
-    proof: str = ""  # See Replacements.name_proof. It is set if that worker has passed a check.
 
 
 @dataclass(frozen=True)

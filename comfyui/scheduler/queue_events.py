@@ -63,7 +63,6 @@ def retry(state: State, event: events.RetryRequested) -> None:
     state.notes.clear()
     state.proofs.revoke_all()
     state.proofs.versions.clear()
-    state.proofs.replacements.clear()
     state.outbox.tick_soon()
 
 

@@ -47,10 +47,6 @@ class Reason(enum.Enum):
         "its ComfyUI ({version}) differs from this PC's, and has yet to repeat an image of this workflow. "
         "It tries that while idle, after this GPU has made one"
     )
-    UNPROVEN_FUNCTION = (
-        "a node pack has replaced {function} on only one side, so its worker has yet to repeat an image of this "
-        "workflow. It tries that while idle, after this GPU has made one"
-    )
     SHARED_WITH_COMFYUI = "ComfyUI has models on {place}, so distorch's agent may not use that GPU"
     FAILED_DIRECT_JOBS = "{failure}"
     FAILED_JOBS = "{place} has failed repeatedly with this workflow"

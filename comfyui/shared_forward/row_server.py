@@ -14,6 +14,8 @@ import torch
 from ..comfy_internals.host.call_cache import Call
 from ..node_outputs.calls import keys, results
 from ..node_outputs.must_stay import MustStay
+from ..node_outputs.outputs.replaced_code import ReplacedCode
+from ..node_outputs.outputs.unused_code import UnusedCode
 from ..node_outputs.variables.watch import VariableWatch
 from . import steps
 
@@ -24,6 +26,8 @@ def serve(
     exchange: Callable[[steps.Greeting | steps.Answer], steps.Rows],
     check: Callable[[], None],
     variables: VariableWatch,
+    code: ReplacedCode,
+    unused: UnusedCode,
     warms_up: bool,
 ) -> NoReturn:
     """Answers until ComfyUI cancels the job.
@@ -56,11 +60,12 @@ def serve(
             outputs = compute(rows)
         if observation.obstacle:
             raise MustStay(observation.obstacle)
-        answer = steps.Answer(outputs=outputs, variables=observation.usage)
+        observed = steps.Observed(variables=observation.usage, code=code.describe(), unused_code=unused.list_unused())
+        answer = steps.Answer(outputs=outputs, observed=observed)
         while True:
             check()
             results.check_finite(answer["outputs"])
-            answer = steps.Answer(outputs=compute(exchange(answer)), variables=None)
+            answer = steps.Answer(outputs=compute(exchange(answer)), observed=None)
 
     steps.replace_sampler(call, answer_forever).run()
     raise RuntimeError("this sampling has no steps")

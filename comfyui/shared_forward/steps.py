@@ -16,6 +16,7 @@ import torch
 from ..comfy_internals.host import speed
 from ..comfy_internals.host.call_cache import Call
 from ..node_outputs.calls import keys, model_state, surroundings
+from ..node_outputs.variables.usage import Usage
 
 OPTIONS = ("model_options", "transformer_options")
 # These options run outside the model call. So do all that begin with "sampler_", except for the next one.
@@ -54,9 +55,17 @@ class Rows(TypedDict):
     timestep: torch.Tensor
 
 
+class Observed(TypedDict):
+    """The variables and the code of a child's first model call."""
+
+    variables: Usage
+    code: dict[str, str]  # See ReplacedCode.describe.
+    unused_code: list[str]  # See UnusedCode.list_unused.
+
+
 class Answer(TypedDict):
     outputs: list[torch.Tensor]  # One for each named condition.
-    variables: Any  # In the first answer, the variables.usage.Usage of the model call. Otherwise None.
+    observed: Observed | None  # Only the first answer has it.
 
 
 class _Sampler(NamedTuple):

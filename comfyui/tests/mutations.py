@@ -84,9 +84,9 @@ FAULTS = {
         f"{DIRECT_QUEUE}.test_a_child_reloads_a_model_that_an_earlier_job_has_changed",
     ),
     "inherited-fp16-accumulation": Fault(
-        "workers/child/fp16_accumulation.py",
+        "workers/child/job_settings.py",
         'self._initial if job["adoptable"] is None',
-        'replaced_code.has_fp16_accumulation() if job["adoptable"] is None',
+        'torch_settings.read() if job["adoptable"] is None',
         "test_guest_queue.GuestPrecision",
     ),
     "no-model-calls": Fault("node_outputs/calls/interception.py", "        _intercept_methods()\n", "", SERVED),

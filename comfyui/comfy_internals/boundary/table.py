@@ -395,6 +395,8 @@ _NODE_OUTPUTS = [
         "prepare_callback optional"),
     *declare(Feature.NODE_OUTPUTS, Use.READ, "a sampler's node calls it after the sampling",
         "comfy.model_base:BaseModel", "process_latent_out optional"),
+    *declare(Feature.NODE_OUTPUTS, Use.READ, "a worker must know a pack's sampler", "comfy.samplers:KSampler",
+        "SAMPLERS", "SCHEDULERS"),
     *declare(Feature.NODE_OUTPUTS, Use.READ, "it runs before the call", "comfy.sample", "sample optional"),
     *declare(Feature.NODE_OUTPUTS, Use.READ, "it runs before the call", "comfy.samplers", "sample optional"),
     *declare(Feature.NODE_OUTPUTS, Use.READ, "a key covers the changes of a model", _PATCHER,

@@ -79,7 +79,7 @@ class WayChooser:
         placement = placed.placement
         if placement is None:
             samplings = {
-                node: SharedSampling(dispatcher, self._keys, self._tracer.variables, node, partner)
+                node: SharedSampling(dispatcher, self._keys, self._tracer, node, partner)
                 for node, partner in placed.partners
             }
             return SharedForward(dispatcher, running, samplings) if samplings else Alone(dispatcher, running)

@@ -17,7 +17,6 @@ from comfy.patcher_extension import WrappersMP
 from ...comfy_internals.host import provenance, values
 from ...comfy_internals.host.call_cache import Call
 from . import keys, model_setup, results
-from .surroundings import Surroundings
 
 log = logging.getLogger("distorch")
 
@@ -47,7 +46,6 @@ class FirstSteps(TypedDict):
     tensors: list[torch.Tensor]  # The noisy latent of each report, and its denoised latent in the VAE's scale.
     disturbed: list[torch.Tensor]  # The same after a disturbance of the sampling's inputs. Only try_twice sets it.
     forward: Forward | None
-    replaced: list[str] | None  # The packs' functions that the steps can reach. It is None if they are unknown.
 
 
 class _Recorded(Exception):
@@ -59,12 +57,11 @@ def record(call: Call, is_complete: bool, on_forward: OnForward, run: Run = Call
 
     A spot check needs only the first forward.
     """
-    steps: FirstSteps = {"arguments": {}, "tensors": [], "disturbed": [], "forward": None, "replaced": None}
+    steps: FirstSteps = {"arguments": {}, "tensors": [], "disturbed": [], "forward": None}
     if is_complete:
         with _ignoring_errors():
             steps["arguments"] = results.read_rounded(call)
             call = _follow(call, steps["tensors"], ends_early=False, on_kept=None)
-            steps["replaced"] = _list_replaced(call)
     with _keeping_forward(call, steps, on_forward):
         return run(call), steps
 
@@ -81,9 +78,7 @@ def try_twice(call: Call, on_kept: Callable[[], None] | None) -> tuple[Any, Firs
     on_kept is called after each report of the first run.
     """
     arguments = results.read_rounded(call)
-    steps: FirstSteps = {"arguments": arguments, "tensors": [], "disturbed": [], "forward": None, "replaced": None}
-    with _ignoring_errors():
-        steps["replaced"] = _list_replaced(call)
+    steps: FirstSteps = {"arguments": arguments, "tensors": [], "disturbed": [], "forward": None}
     generators = results.read_generators()
     with _keeping_forward(call, steps, None):
         for factor, tensors, notify in ((1.0, steps["tensors"], on_kept), (DISTURBANCE, steps["disturbed"], None)):
@@ -97,14 +92,6 @@ def try_twice(call: Call, on_kept: Callable[[], None] | None) -> tuple[Any, Firs
 def _find_sampling_function(call: Call) -> Any:
     sampler = keys.bind(call).arguments["sampler"]
     return getattr(sampler, "sampler_function", None) or getattr(type(sampler), "sample", sampler)
-
-
-def _list_replaced(call: Call) -> list[str]:
-    guider = call.args[0]
-    model = guider.model_patcher.model
-    objects = [guider, keys.bind(call).arguments["sampler"], *torch.nn.Module.modules(model)]
-    classes = list(dict.fromkeys(map(type, objects)))
-    return Surroundings([call.function, _find_sampling_function(call)], classes, ["sample"]).foreign
 
 
 @contextlib.contextmanager

@@ -1,13 +1,16 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Lists the functions of ComfyUI and PyTorch that node packs have replaced in this process."""
+"""Lists the functions of ComfyUI and PyTorch that node packs have replaced in this process, and PyTorch's settings."""
 
 from __future__ import annotations
 
 import contextlib
 import functools
+import hashlib
 import operator
+import os
+import re
 import sys
 import types
 from collections.abc import Mapping
@@ -17,15 +20,15 @@ import torch
 
 from ...comfy_internals.host import provenance
 from ...prompts import graph
-from ...scheduler.retries.proofs import Replacements
 from ..calls import model_state, pack_code
+from . import torch_settings
 
 SEARCHED_MODULES = ("comfy.", "comfy_extras.", "torch.nn.functional", "torch.nn.modules.")
 # These choose devices or read files. Packs that a child never imports replace them too.
 IGNORED = ("comfy.model_management.", "torch.load")
-# Only the functions of these modules never get a prompt's text.
-TEXTLESS_MODULES = ("comfy.sample", "comfy.k_diffusion.", "comfy.ldm.", "comfy.model_", "comfy.controlnet.", "torch.")
-FP16_LABEL = "PyTorch's fp16 accumulation"
+SETTING_PREFIX = "PyTorch's setting "  # Of a label.
+PACK_FOLDER = re.compile(r"custom_nodes[\\/]([^\\/]+)")
+MAX_NAME_CHARACTERS = 100  # Of a function or a pack that another PC names.
 CODE_TYPES = (types.FunctionType, types.MethodType, staticmethod, classmethod, functools.partial, type)
 
 
@@ -42,9 +45,9 @@ class ReplacedCode:
         self._searches: dict[str, _Search] = {}
 
     def describe(self) -> dict[str, str]:
-        """Returns a digest of each replacement, by the name of the replaced function or setting."""
+        """Returns a value for each function, hook or setting. That of a function is a digest and its pack's name."""
         found = dict.fromkeys(provenance.find_global_hooks(), "")
-        found[FP16_LABEL] = repr(has_fp16_accumulation())
+        found.update({SETTING_PREFIX + name: value for name, value in torch_settings.read().items()})
         # A list of the items would create thousands of tuples, and start the garbage collector before each prompt.
         for name, module in sys.modules.copy().items():
             if name in ("nodes", "torch") or name.startswith(SEARCHED_MODULES):
@@ -71,49 +74,66 @@ class ReplacedCode:
             if isinstance(value, type) and value.__module__ == owner:
                 search.classes[label] = value
             elif description := _describe(value):
-                search.replaced[label] = graph.digest(description)  # A guest must not reveal its closures' values.
+                search.replaced[label] = description
         return search
 
 
-def compare(own: Mapping[str, str], other: Mapping[str, str]) -> Replacements | None:
-    """Returns the difference between two results of describe.
-
-    It returns None if there is none, or if a setting or a hook of PyTorch differs, which no check can excuse.
-    """
-    labels = tuple(sorted({label for label, _ in own.items() ^ other.items()}))
-    if not labels or any(label == FP16_LABEL or "" in (own.get(label), other.get(label)) for label in labels):
-        return None
-    digest = graph.digest([[label, own.get(label), other.get(label)] for label in labels])
-    return Replacements(labels, digest, not all(label.startswith(TEXTLESS_MODULES) for label in labels))
+def is_function(label: str) -> bool:
+    """Returns False for the label of a setting or of a global hook."""
+    return " " not in label
 
 
-def has_fp16_accumulation() -> bool:
-    """Some loaders change this setting of PyTorch for the whole process."""
-    return bool(getattr(torch.backends.cuda.matmul, "allow_fp16_accumulation", False))
-
-
-def set_fp16_accumulation(is_on: bool) -> None:
-    if is_on != has_fp16_accumulation():
-        torch.backends.cuda.matmul.allow_fp16_accumulation = is_on
+def explain_differences(own: Mapping[str, str], other: Mapping[str, str]) -> dict[str, str]:
+    """Compares ComfyUI's result of describe with a worker's. Returns a phrase for each label that differs, in order."""
+    causes = {}
+    for label in sorted(own.keys() | other.keys()):
+        sides = [code[label].partition(" ") for code in (own, other) if label in code]
+        if len(sides) == 2 and sides[0][0] == sides[1][0]:
+            continue
+        cause = "differs between ComfyUI and the worker"
+        if is_function(label):
+            place = "differently in the worker" if len(sides) == 2 else "only in ComfyUI"
+            place = place if label in own else "only in the worker"
+            pack = sides[0][2][:MAX_NAME_CHARACTERS]
+            cause = f"the node pack {pack} has replaced {place}; use the same packs in both"
+        causes[label] = f"{label[:MAX_NAME_CHARACTERS]}, which {cause}"
+    return causes
 
 
 def _describe(code: Any) -> str:
-    """Returns the names and the plain values of the packs' layers of a function, or "" if it has none."""
-    described = []
+    """Returns a digest of the packs' layers of a function with the name of one such pack, or "" if it has none.
+
+    The digest covers their files and their plain values, which a guest must not reveal.
+    """
     function = code.__func__ if isinstance(code, (staticmethod, classmethod)) else code
-    for layer in provenance.unwrap(pack_code.remove_wrappers(function)):
-        if not _is_of_pack(layer):
-            continue
-        if not isinstance(layer, types.FunctionType):
-            described.append(getattr(layer, "__qualname__", type(layer).__qualname__))
-            continue
-        values = list(layer.__defaults__ or ())
-        for cell in layer.__closure__ or ():
-            with contextlib.suppress(ValueError):  # The variable has no value yet.
-                values.append(cell.cell_contents)
-        plain = [value for value in values if type(value) in model_state.SCALARS]
-        described.append(f"{layer.__code__.co_name} {layer.__code__.co_firstlineno} {plain}")
-    return " ".join(described)
+    layers = list(filter(_is_of_pack, provenance.unwrap(pack_code.remove_wrappers(function))))
+    if not layers:
+        return ""
+    file = provenance.find_file(layers[0])
+    pack = match[1] if (match := PACK_FOLDER.search(file)) else os.path.basename(file)
+    described = [[_describe_layer(layer), _digest_file(provenance.find_file(layer))] for layer in layers]
+    return f"{graph.digest(described)} {pack.removesuffix('.py')}"
+
+
+def _describe_layer(layer: Any) -> str:
+    if not isinstance(layer, types.FunctionType):
+        return str(getattr(layer, "__qualname__", type(layer).__qualname__))
+    values = list(layer.__defaults__ or ())
+    for cell in layer.__closure__ or ():
+        with contextlib.suppress(ValueError):  # The variable has no value yet.
+            values.append(cell.cell_contents)
+    plain = [value for value in values if type(value) in model_state.SCALARS]
+    return f"{layer.__code__.co_name} {layer.__code__.co_firstlineno} {plain}"
+
+
+@functools.cache
+def _digest_file(path: str) -> str:
+    """The result is kept, because the process keeps its code after an update. Git on Windows changes the line ends."""
+    try:
+        with open(path, "rb") as file:
+            return hashlib.sha256(file.read().replace(b"\r\n", b"\n")).hexdigest()
+    except OSError:
+        return ""
 
 
 def _is_of_pack(code: Any) -> bool:

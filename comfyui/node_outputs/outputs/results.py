@@ -43,6 +43,7 @@ class Result(TypedDict):
     is_repeated: bool  # ComfyUI runs the node too, for those objects. Otherwise it has proxies for them.
     files: Stamps  # Those that the node and its ancestors have read. A guest has only those of pack_files.
     variables: Usage
+    unused_code: list[str]  # See UnusedCode.list_unused.
     generators_before: Generators  # Those from which it has drawn without seeding them.
     generators_after: Generators  # Those that it has used.
     leaves_state: bool  # It has changed an object or replaced a function, which a later node may notice.

@@ -17,6 +17,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+import comfy.samplers
 import execution
 import torch
 
@@ -102,6 +103,7 @@ class Tracer:
             else:
                 described.obstacle = f"the input {name} of {cls.__name__}, which cannot be compared"
         Describer(described).add_data([data, self._stamp_files({"inputs": data})])
+        described.sources += _describe_choices(data)
         if (fingerprint := self._read_prompt().get(node, {}).get("is_changed")) is not None and not is_replaceable:
             described.sources.append(Lineage(f"{cls.__name__}.IS_CHANGED"))  # A miss then names that method.
             Describer(described.sources[-1]).add_data(fingerprint)
@@ -203,6 +205,16 @@ class Tracer:
                 original = changes.pop(place).original if place in changes else old
                 if new != original:
                     changes[place] = Change(cls.__name__, original, new)
+
+
+def _describe_choices(data: Inputs) -> list[Lineage]:
+    """Describes the inputs that name a sampler or a scheduler of this process.
+
+    Packs add such names. In a worker without that pack, ComfyUI's KSampler would silently use its first one instead.
+    """
+    known = (*comfy.samplers.KSampler.SAMPLERS, *comfy.samplers.KSampler.SCHEDULERS)
+    names = (value for listed in data.values() for value in listed if type(value) is str and value in known)
+    return [Lineage(f"the lookup of the sampler or scheduler {name}") for name in names]
 
 
 def _list_received(value: Any, snapshots: dict[torch.nn.Module, Snapshot]) -> list[Any]:

@@ -96,12 +96,12 @@ def check_workers(state: State, plan: Plan) -> Clause | None:
 
 def check_child(state: State, plan: Plan | None, gpu: str) -> Clause | None:
     """Filters a GPU's worker. A plan of None stands for any workflow."""
-    return _check_capability(state, plan, gpu) or (None if plan is None else _check_code(state, plan, gpu))
+    return _check_capability(state, plan, gpu) or (None if plan is None else _check_version(state, plan, gpu))
 
 
 def lacks_only_proof(state: State, plan: Plan, gpu: str) -> bool:
-    """Returns whether nothing but its other code keeps a worker from a plan."""
-    return bool(_check_code(state, plan, gpu)) and not _check_capability(state, plan, gpu)
+    """Returns whether nothing but its version of ComfyUI keeps a worker from a plan."""
+    return bool(_check_version(state, plan, gpu)) and not _check_capability(state, plan, gpu)
 
 
 def _check_capability(state: State, plan: Plan | None, gpu: str) -> Clause | None:
@@ -118,14 +118,6 @@ def _check_capability(state: State, plan: Plan | None, gpu: str) -> Clause | Non
         return rejection
     failure = state.explain_direct_backoff(plan, gpu)
     return Reason.FAILED_DIRECT_JOBS(failure=failure) if failure else None
-
-
-def _check_code(state: State, plan: Plan, name: str) -> Clause | None:
-    """Filters a worker with other code that has yet to repeat a workflow."""
-    if name not in state.proofs.replacements or plan.missing_files or (gpu := state.household.find(name)) is None:
-        return _check_version(state, plan, name)
-    function = state.proofs.find_unproven_function(gpu, plan)
-    return _check_version(state, plan, name) or (Reason.UNPROVEN_FUNCTION(function=function) if function else None)
 
 
 def _check_version(state: State, plan: Plan, name: str) -> Clause | None:

@@ -12,10 +12,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from ...prompts import graph
-from ...prompts.plan import Plan, WorkerKind
-from ...prompts.sockets import TENSOR_TYPES
-from ..gpus import GPU, Identity
+from ...prompts.plan import Plan
+from ..gpus import Identity
 from ..options import Permissions
 from ..workers.job import Reference
 
@@ -41,38 +39,6 @@ def omit_numbers(key: str) -> str:
     return key.partition(" ")[0]
 
 
-class Replacements(NamedTuple):
-    """The functions that the node packs of a worker and of ComfyUI have replaced differently."""
-
-    labels: tuple[str, ...]
-    digest: str  # Of both sides' replacements.
-    may_read_texts: bool
-
-    def name_proof(self, plan: Plan, worker: WorkerKind) -> str:
-        """Returns a digest of all that such a function could branch on, except seeds and tensors.
-
-        It returns "" if no check can cover the plan, because an impure node supplies such a value.
-        """
-        job = plan.find_job(worker)
-        covered = plan.find_job(WorkerKind.CONSENTING)
-        if job is None or covered is None or not plan.version_key:
-            return ""
-        constants = []
-        for node in filter(job.runs, job.child_prompt):
-            value = job.child_prompt[node]
-            links = graph.links(value)
-            for name, (source, socket) in links.items():
-                kind = next(iter(plan.classes[source].outputs[socket:]), "*")
-                is_free = kind in TENSOR_TYPES or "seed" in name.lower() or kind == "STRING" and not self.may_read_texts
-                if source in job.inputs and not is_free:
-                    return ""
-            is_in_key = covered.runs(node) and node not in covered.guest_inputs
-            if self.may_read_texts or not is_in_key and node not in job.guest_inputs:
-                given = (each for each in value["inputs"].items() if each[0] not in links and "seed" not in each[0])
-                constants.append(graph.digest([value["class_type"], dict(given)]))
-        return graph.digest([self.digest, worker.name, plan.version_key, sorted(constants)])
-
-
 class Proofs:
     def __init__(self) -> None:
         self.needs_built_in_check = False  # See events.Tick.
@@ -80,9 +46,6 @@ class Proofs:
         self.unchecked: frozenset[str] = frozenset()  # The GPUs that are due for a spot check of the reference.
         self.ended_checks = 0  # The number of repeats so far. It outdates a reading of those GPUs.
         self.versions: dict[str, GuestVersion] = {}  # By GPU: those of the guests with other sources of ComfyUI.
-        self.replacements: dict[str, Replacements] = {}  # By GPU.
-        # By GPU: results of Replacements.name_proof. They are not stored, because no digest covers a pack's sources.
-        self.passed: dict[str, set[str]] = {}
         self._proven: set[object] = set()
 
     def is_proven(self, subject: Subject) -> bool:
@@ -97,21 +60,3 @@ class Proofs:
 
     def revoke_all(self) -> None:
         self._proven = set()
-
-    def covers(self, gpu: str, worker: WorkerKind, plan: Plan, replacements: Replacements) -> bool:
-        """Returns whether a worker has repeated a workflow in spite of some replacements."""
-        return replacements.name_proof(plan, worker) in self.passed.get(gpu, ())
-
-    def find_unproven_function(self, gpu: GPU, plan: Plan) -> str:
-        """Returns a replaced function for which a worker has yet to repeat a workflow, or "".
-
-        A worker that can never do so fails its job instead.
-        """
-        found = self.replacements.get(gpu.name)
-        key = found.name_proof(plan, gpu.worker_kind) if found else ""
-        return found.labels[0] if found and key and key not in self.passed.get(gpu.name, ()) else ""
-
-    def forget_code(self, gpu: str) -> None:
-        """The next job reports the code of that GPU's worker again."""
-        self.versions.pop(gpu, None)
-        self.replacements.pop(gpu, None)

@@ -4,7 +4,7 @@
 """Runs the checks of the GPUs' workers while ComfyUI is idle.
 
 A check runs the built-in prompt, or repeats the *reference*, which is a prompt that ComfyUI has computed. A worker with
-ComfyUI's own code serves at once, and its repeat is a *spot check*. A worker with other code needs it as a *proof*.
+ComfyUI's own code serves at once, and its repeat is a *spot check*. A guest with another version needs it as a *proof*.
 
 A prompt cancels a check at once. Checks are in State.tests instead of State.jobs, so no prompt waits for them. So are
 the jobs of preloads.py.
@@ -70,24 +70,14 @@ def note_version(state: State, event: events.GuestVersionRead) -> None:
         state.proofs.versions.pop(event.gpu, None)
     else:
         state.proofs.versions[event.gpu] = event.version
-        _withdraw_unproven(state, event.gpu, "its guest has another version of ComfyUI")
+        _withdraw_unproven(state, event.gpu)
 
 
-def note_replacements(state: State, event: events.ReplacementsRead) -> None:
-    if event.replacements is None:
-        state.proofs.replacements.pop(event.gpu, None)
-        return
-    state.proofs.replacements[event.gpu] = event.replacements
-    if event.proof:
-        state.proofs.passed.setdefault(event.gpu, set()).add(event.proof)
-    _withdraw_unproven(state, event.gpu, "the packs of its worker have replaced other functions")
-
-
-def _withdraw_unproven(state: State, gpu: str, reason: str) -> None:
+def _withdraw_unproven(state: State, gpu: str) -> None:
     """Withdraws the jobs that have begun before their worker's code was known, without a backoff."""
     for job in state.list_active_jobs():
         if job.gpu == gpu and job.purpose.is_for_prompt and filters.lacks_only_proof(state, job.plan, gpu):
-            jobs.withdraw(state, job, reason)
+            jobs.withdraw(state, job, "its guest has another version of ComfyUI")
     state.outbox.tick_soon()
 
 
@@ -98,7 +88,7 @@ def needs_proof(state: State, plan: Plan) -> bool:
 def has_reference(state: State, plan: Plan, is_complete: bool) -> bool:
     """Returns whether the kept reference can stand for a prompt."""
     kept = state.proofs.reference
-    if kept is None or is_complete and (not kept.is_complete or state.proofs.replacements):
+    if kept is None or is_complete and not kept.is_complete:
         return False
     return len({(each.version_key, each.structure, each.weights) for each in (kept.item.plan, plan)}) == 1
 

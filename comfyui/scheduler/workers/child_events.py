@@ -61,7 +61,6 @@ def refuse_guests(state: State, event: events.GuestRefused) -> None:
 
 def note_closed_guest(state: State, event: events.GuestClosed) -> None:
     state.pool.note_closed_guest(state.now, state.pool.find_worker(event.gpu))
-    state.proofs.passed.pop(event.gpu, None)  # The next guest may have updated packs.
     if child := state.pool.find_own(event.gpu):
         child.loaded = Loaded()
 

@@ -188,6 +188,21 @@ class NoiseBySeed(unittest.TestCase):
         with self.assertRaises(UnknownDraw), self.supply("cpu").supplying():
             module["own_noise_sampler"](False, 7)()
 
+    def test_for_a_comfyui_on_the_cpu_a_global_seed_or_draw_of_a_pack_is_refused(self):
+        module = {"__name__": "samplers", "torch": torch}
+        code = "seed = lambda is_on_cpu: torch.manual_seed(7 + is_on_cpu)\ndraw = lambda: torch.randn(32)"
+        exec(compile(code, "/custom_nodes/samplers.py", "exec"), module)
+        supply = self.supply("cpu")
+        with supply.supplying():
+            module["seed"](False)
+        with self.assertRaises(UnknownDraw), supply.supplying():
+            torch.randn(32)
+        with supply.supplying():
+            torch.manual_seed(7)
+            torch.randn(32)
+        with self.assertRaises(UnknownDraw), supply.supplying():
+            module["draw"]()
+
     def test_for_a_comfyui_on_the_cpu_global_draws_continue_after_the_first_noise(self):
         torch.manual_seed(3)
         expected = [torch.randn(32) for _ in range(3)]

@@ -58,7 +58,8 @@ JOB = {
     "adoptable": ["sampler"],
     "exported": {"sampler": [0]},
     "skipped_loaders": [],
-    "has_fp16_accumulation": False,
+    "torch_settings": {"default_dtype": "torch.float32"},
+    "replaced_code": ["comfy.sample.sample"],
     "files": {"flux.safetensors": FILE},
     "embeddings": {},
     "defaults": {"sampler": {"denoise": 1.0}},
@@ -600,7 +601,7 @@ class Code(unittest.TestCase):
         reports = {name: sorted(report) for name, report in guest.REPORTS.items()}
         form = graph.digest([fields, reports, guest.PRECISION_FLAGS, guest.FAST_FEATURES])[:12]
         advice = "raise PROTOCOL_VERSION unless released packs of this version can follow, and record the new form"
-        self.assertEqual((guest.PROTOCOL_VERSION, form), (8, "d95e0523097e"), advice)
+        self.assertEqual((guest.PROTOCOL_VERSION, form), (9, "733674e25ff7"), advice)
 
     def test_a_guest_that_follows_no_rule_gets_only_listed_classes(self):
         fields = {"comfyui": "a", "version": "0.33", "distorch": "b", "classes": {"KSampler": ""}}

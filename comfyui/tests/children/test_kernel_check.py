@@ -134,7 +134,7 @@ class Kernels(unittest.TestCase):
             self.assertIsNone(self.find_layer(change, operations=[*PRODUCTS, "attention"]))
 
     def test_fp16_accumulation_widens_only_the_limit_of_float16(self):
-        self.enterContext(mock.patch.object(kernel_check.replaced_code, "has_fp16_accumulation", return_value=True))
+        self.enterContext(mock.patch.object(kernel_check.torch_settings, "has_fp16_accumulation", return_value=True))
         self.assertIsNone(self.find_layer(lambda values, _: 0.99 * values, [torch.float16]))
         self.assertIsNotNone(self.find_layer(lambda values, _: 0.99 * values, [torch.float32]))
 

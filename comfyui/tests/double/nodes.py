@@ -250,6 +250,11 @@ def make_latent(samples):
     return {"samples": samples}
 
 
+def make_mask(samples):
+    """Stands for such a function that no node calls."""
+    return samples
+
+
 class SaveImage(Node):
     """Writes JSON with the fields values, prompt and extra_pnginfo."""
 

@@ -269,6 +269,14 @@ class Changes(Traced):
         differences = [results.find_difference(describe(1), other) for other in (describe(1), describe(2), stock)]
         self.assertEqual(differences, ["", *["comfy.samplers.CFGGuider.sample"] * 2])
 
+    def test_a_scheduler_that_only_comfyui_knows_changes_the_key(self):
+        """KSampler would use its first scheduler instead."""
+        with mock.patch.object(comfy.samplers.KSampler, "SCHEDULERS", ["simple", "beta57"]):
+            own = [self.make_key(scheduler=[name]) for name in ("simple", "beta57")]
+        of_child = [self.make_key(scheduler=[name]) for name in ("simple", "beta57")]
+        causes = list(map(lineage.find_difference, own, of_child))
+        self.assertEqual(causes, ["", "the lookup of the sampler or scheduler beta57"])
+
 
 class Proxies(Traced):
     def test_a_skipped_node_runs_once_when_comfyui_needs_its_object(self):

@@ -436,8 +436,10 @@ class Variables(unittest.TestCase):
         x = torch.ones(1)
         with self.watch.watching(None, ()) as observation:
             self.childs_node.run("")
-        answer = payload.encode({"outputs": [x], "variables": observation.usage}, "rows")
-        sampling = shared_steps.SharedSampling(mock.Mock(), mock.Mock(), self.variables, "sampler", mock.Mock())
+        observed = {"variables": observation.usage, "code": {}, "unused_code": []}
+        answer = payload.encode({"outputs": [x], "observed": observed}, "rows")
+        tracer = mock.Mock(variables=self.variables, code=mock.Mock(describe=dict))
+        sampling = shared_steps.SharedSampling(mock.Mock(), mock.Mock(), tracer, "sampler", mock.Mock())
         sampling._job = mock.Mock(job=mock.Mock(is_guest=False), rows=mock.Mock(await_answer=lambda _: answer))
         self.assertEqual(sampling._receive(x, 1), [x])
         self.own.GAIN = 2.0

@@ -151,9 +151,9 @@ class GuestPrecision(GuestScene):
 
     def test_one_jobs_fp16_accumulation_does_not_reach_the_next(self):
         self.write_upscaler()
-        self.comfyui.request("/probe/fp16-accumulation", {"is_on": True})
+        self.comfyui.request("/probe/torch-settings", {"allow_fp16_accumulation": "True"})
         self.assertIn(f"on {OTHER_PC}", self.comfyui.run(UPSCALE, distorch_run_on=OTHER_PC).text)
-        self.comfyui.request("/probe/fp16-accumulation", {"is_on": False})
+        self.comfyui.request("/probe/torch-settings", {"allow_fp16_accumulation": "False"})
         prompt = make_guest_prompt("a square")
         before = self.count_forwards()
         result = self.comfyui.run(prompt, distorch_run_on=OTHER_PC)

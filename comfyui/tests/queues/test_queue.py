@@ -62,24 +62,26 @@ class Queue(Scene):
         self.assert_served(result)
         self.assert_like_alone([prompt], [result])
 
-    def test_a_function_that_only_comfyui_has_replaced_is_never_skipped(self):
-        """Only ComfyUI's process has the replacement, as if the guest lacked a pack."""
+    def replace_function(self, name, factor):
+        """Only ComfyUI's process gets the replacement, as if the guest lacked a pack."""
         self.addCleanup(self.comfyui.request, "/distorch/retry", {})
-        self.comfyui.request("/probe/replace-function", {"factor": 2})
-        self.addCleanup(self.comfyui.request, "/probe/replace-function", {"factor": 0})
-        prompts = make_prompts(2)
-        result = self.rig.run_queue(prompts)[1]
-        self.assert_local(result)
-        self.assertLess(measure_error(result.values, 2 * self.rig.alone.run(prompts[1]).values), MAX_ROUNDING)
-        self.comfyui.run(make_prompt())
-        self.rig.settle()
-        self.assertIn("(KSampler) gives another result there", self.rig.read_status()["gpus"][0]["engine_text"])
+        self.comfyui.request("/probe/replace-function", {"name": name, "factor": factor})
+        self.addCleanup(self.comfyui.request, "/probe/replace-function", {"name": name, "factor": 0})
 
-    def test_a_worker_serves_after_it_has_repeated_a_workflow_without_a_harmless_replacement(self):
-        self.addCleanup(self.comfyui.request, "/distorch/retry", {})
-        self.comfyui.request("/probe/replace-function", {"factor": 1})
-        self.addCleanup(self.comfyui.request, "/probe/replace-function", {"factor": 0})
-        self.assert_local(self.rig.run_queue(make_prompts(2))[1])
+    def test_a_function_that_only_comfyui_has_replaced_is_never_skipped(self):
+        """Its first image is that of the worker too, and then a variable of its pack changes."""
+        for factor in (1, 2):
+            self.replace_function("make_latent", factor)
+            prompts = make_prompts(2)
+            result = self.rig.run_queue(prompts)[1]
+            self.assert_local(result)
+            self.assertLess(measure_error(result.values, factor * self.rig.alone.run(prompts[1]).values), MAX_ROUNDING)
+            self.rig.settle()
+        self.assertIn("nodes.make_latent, which the node pack probe has", self.rig.read_status()["note"])
+
+    def test_a_replaced_function_that_no_node_uses_keeps_no_prompt_in_comfyui(self):
+        self.replace_function("make_mask", 2)
+        self.run_and_compare(make_prompts(2))  # A worker that has not observed its earlier nodes restarts.
         self.rig.warm_up(make_prompt())
         self.assert_served(self.run_and_compare(make_prompts(2))[1])
 
@@ -182,6 +184,13 @@ class NodesOfPacks(Scene):
         result = self.run_and_compare([make_prompt(), make_prompt(sampler=make_sampler("MessagingSampler"))])[1]
         self.assert_local(result)
         self.assertIn("habits.sampled", [event["event"] for event in result.select("message")])
+
+    def test_comfyui_runs_a_node_that_changes_a_setting_of_pytorch_once(self):
+        self.reload_models_afterwards()
+        self.addCleanup(self.comfyui.request, "/probe/torch-settings", {"float32_matmul_precision": "highest"})
+        for assert_place in (self.assert_local, self.assert_served):
+            assert_place(self.rig.run_queue([make_prompt(), make_prompt(sampler=make_sampler("FastSampler"))])[1])
+            self.assertEqual(self.comfyui.request("/probe/torch-settings", {})["float32_matmul_precision"], "high")
 
     def test_a_paid_node_runs_only_at_its_turn(self):
         texts = ["a fee", "a fee", "another fee"]

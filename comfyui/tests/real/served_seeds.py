@@ -9,6 +9,7 @@ served_seeds.py --comfyui DIR --distorch FILE --seeds 1-300
 With --suite node-outputs, it compares sequences of edited prompts on a second GPU, as the check NodeOutputs does.
 --suite guest has a guest child compute prompts on the CPU, as the check GuestPrompts does.
 --suite real-packs runs the workflows of the third-party packs in the folder --packs.
+--suite guest-packs has another PC's guest compute those workflows.
 --suite essentials runs the switch's part of make test-comfyui-update.
 --suite devices runs workflows that choose the second GPU for a VAE or an encoder, as the check ChosenDevices does.
 --suite shared-steps compares prompts whose steps two GPUs share, as the check SharedSteps does.
@@ -34,6 +35,7 @@ from served.checks import DEFAULT_SEEDS, ServedPrompts, parse_seeds
 from served.guests import GuestPrompts
 from served.wine_guest import WineGuest
 from two_pcs.laptop import LaptopWithGuest, LaptopWithPacks
+from two_pcs.real_packs import GuestWithPacks
 from two_pcs.versions import OtherRelease
 
 SUITES = {
@@ -41,6 +43,7 @@ SUITES = {
     "guest": GuestPrompts,
     "node-outputs": NodeOutputs,
     "real-packs": RealPacks,
+    "guest-packs": GuestWithPacks,
     "essentials": Essentials,
     "devices": ChosenDevices,
     "shared-steps": SharedSteps,
@@ -65,11 +68,11 @@ def main():
     case = SUITES[options.suite]
     case.options = options
     options.only = options.only or ["test_seeds" if hasattr(case, "test_seeds") else "test"]
-    needs_packs = case in (RealPacks, LaptopWithPacks)
+    needs_packs = case in (RealPacks, GuestWithPacks, LaptopWithPacks)
     if needs_packs and not options.packs:
         parser.error(f"the suite {options.suite} needs --packs")
     if options.packs and not needs_packs:
-        parser.error(f"the suite {options.suite} loads no packs: omit --packs, or choose real-packs or laptop-packs")
+        parser.error(f"the suite {options.suite} loads no packs: omit --packs, or choose a suite that ends in -packs")
     if case is OtherRelease and not options.other_comfyui:
         parser.error("the suite versions needs --other-comfyui")
     names = unittest.defaultTestLoader.getTestCaseNames(case)

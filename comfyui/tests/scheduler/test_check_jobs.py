@@ -15,7 +15,6 @@ from scripted import SECOND_GPU, Script, make_gpu, node_error
 
 from comfyui.checks import automatic, model_changes, rounding, status, verdict
 from comfyui.executor.driver.effects import Effects
-from comfyui.node_outputs.outputs import replaced_code
 from comfyui.prompts import graph
 from comfyui.scheduler import actions, events
 from comfyui.scheduler.gpus import Household
@@ -44,11 +43,11 @@ def add_lora(strength):
     return {"lora": lora, "sampler": sampler(model=["lora", 0])}
 
 
-def make_steps(error=0.0, replaced=(), **changes):
+def make_steps(error=0.0, **changes):
     denoised = torch.ones(4) * (torch.nan if error is None else 1 + error)
     forward = {"x": X, "sigma": torch.ones(1), "denoised": [denoised], "shapes": [], "model": "", "conditions": ""}
     steps = {"arguments": {"latent_image": [X]}, "tensors": [denoised], "disturbed": [denoised]}
-    return {**steps, "forward": {**forward, "other_cause": "", **changes}, "replaced": list(replaced)}
+    return {**steps, "forward": {**forward, "other_cause": "", **changes}}
 
 
 class WithChecker(Script):
@@ -84,7 +83,7 @@ class WithChecker(Script):
         is_complete = checks.needs_proof(self.state, item.plan)
         if is_wanted := self.checker.note_workflow(item) or is_complete:
             model = model_changes.OwnModel(object, other_cause, has_rounded_guidance, rounding.Arithmetic(), 1)
-            sampled = OwnResult([[{"samples": X}]], make_steps(), model, returns_sampling=True)._replace(**fields)
+            sampled = OwnResult([[{"samples": X}]], make_steps(), model)._replace(**fields)
             results = {"sampler": sampled, "decode": OwnResult([[IMAGE]], None)}
             own = OwnResults(results, code or {}, self.stamps)
             self.post(events.ReferenceMade(Reference(item, own, frozenset(results), is_complete)))
@@ -262,50 +261,11 @@ class Checks(WithChecker):
 
 
 class OtherFunctions(WithChecker):
-    """Only ComfyUI has a pack that replaces comfy.sample.sample. The worker's GPU is unequal."""
-
-    def setUp(self):
-        super().setUp()
-        self.offer(code=SAMPLE)
-        self.item, self.plan = self.job.item, self.job.plan
-        self.answer()
-
-    def may_take(self, **changes):
-        plan = self.make_item({**self.item.prompt, **changes}).plan
-        return self.state.has_worker(plan, self.GPU.name)
-
-    def test_a_spot_check_reveals_them_and_a_proof_covers_only_its_numbers(self):
-        self.assertIn("has replaced comfy.sample.sample", self.state.explain_no_worker(self.plan, self.GPU.name))
-        self.offer(code=SAMPLE)
-        self.answer()
-        self.assertTrue(self.may_take(sampler=sampler(model=["lora", 0], seed=7)))
-        self.assertFalse(self.may_take(sampler=sampler(model=["lora", 0], cfg=7)))
-
-    def test_a_function_that_may_read_texts_is_proven_only_for_one_text(self):
-        text = node("CLIPTextEncode", clip=["clip", 0], text="a BREAK b")
-        other = self.make_item({**self.item.prompt, "text": text}).plan
-        for label, count in (("comfy.sample.sample", 1), ("comfy.sd1_clip.SDTokenizer.tokenize_with_weights", 2)):
-            found = replaced_code.compare({label: "a pack's"}, {})
-            self.assertEqual(len({found.name_proof(plan, self.GPU.worker_kind) for plan in (self.plan, other)}), count)
-
-    def assert_refused(self, text):
-        self.assertIn(text, self.state.explain_no_worker(self.plan, self.GPU.name))
-        self.assertEqual((self.state.proofs.passed, self.checker.list_excluded([self.GPU])), ({}, ()))
-
-    def test_another_result_proves_nothing_and_excludes_no_gpu(self):
+    def test_another_result_excludes_no_gpu_if_only_comfyui_has_replaced_a_function(self):
         self.offer(code=SAMPLE)
         self.answer(1.4)
-        self.assert_refused("gives another result there")
-
-    def test_a_change_after_the_sampling_is_not_covered_by_the_first_steps(self):
-        self.offer(code=SAMPLE, returns_sampling=False)
-        self.answer()
-        self.assert_refused("no test on an unequal GPU")
-
-    def test_nor_is_a_function_that_the_later_steps_can_reach(self):
-        self.offer(code=SAMPLE, first_steps=make_steps(replaced=SAMPLE))
-        self.answer(replaced=SAMPLE)
-        self.assert_refused("no test on an unequal GPU")
+        self.assertEqual((self.read(), self.checker.list_excluded([self.GPU])), (("unchecked", 1), ()))
+        self.assertIn("comfy.sample.sample may be the cause", str(self.describe()))
 
 
 class EqualGPU(WithChecker):

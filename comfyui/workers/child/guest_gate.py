@@ -115,7 +115,8 @@ class Gate:
             "exported": job["exported"],
             "skipped_loaders": job["skipped_loaders"],
             "gpu_model": "",
-            "has_fp16_accumulation": job["has_fp16_accumulation"],
+            "torch_settings": job["torch_settings"],
+            "replaced_code": job["replaced_code"],
             "returned": job["returned"],
             "direct_children": 0,  # A prompt of the owner's ComfyUI ends this process.
             "copy_growth_bytes": None,

@@ -23,7 +23,7 @@ import numpy
 import torch
 
 from ...comfy_internals.host import provenance
-from ...node_outputs.outputs import replaced_code
+from ...node_outputs.outputs import torch_settings
 from ...prompts import graph
 from ..protocol import messages
 
@@ -98,7 +98,7 @@ def list_types(device: torch.device) -> list[torch.dtype]:
 
 def find_epsilon(dtype: torch.dtype) -> float:
     """float32 counts as float16, because of TF32. A product of fp8 values has a result in bfloat16."""
-    is_fine = dtype == torch.float32 or dtype == torch.float16 and not replaced_code.has_fp16_accumulation()
+    is_fine = dtype == torch.float32 or dtype == torch.float16 and not torch_settings.has_fp16_accumulation()
     return torch.finfo(torch.float16 if is_fine else torch.bfloat16).eps
 
 

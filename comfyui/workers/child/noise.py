@@ -80,6 +80,7 @@ class NoiseSupply:
         self._counterparts: dict[Any, _Counterpart] = {}  # By generator. Only the default one outlasts a node.
         # ComfyUI's CPU would add these to the generators' seeds. It lacks those of packs, which may have any such rule.
         self._cpu_offsets: dict[Any, int] = {}
+        self._has_packs_seed = False  # A pack has chosen the global seed, perhaps by such a rule too.
         self._generator_class = torch.Generator
         self._default = _DefaultGenerator(self._device)
         # It has the state of each watched generator after its latest known draw.
@@ -128,6 +129,7 @@ class NoiseSupply:
         @functools.wraps(seed)
         def check_and_seed(*args: Any, **kwargs: Any) -> Any:
             self._read_known_state(self._default)
+            self._has_packs_seed = _is_called_by_pack()
             return seed(*args, **kwargs)
 
         return check_and_seed
@@ -163,6 +165,8 @@ class NoiseSupply:
             before = self._read_known_state(generator)
             result = original(*args, **kwargs)
             if result.device.type == self._device.type and not _is_called_by(*ROUNDING_MODULES):
+                if self._serves_cpu and generator is self._default and (self._has_packs_seed or _is_called_by_pack()):
+                    raise UnknownDraw
                 replace = self._replace_by_seed if self._is_other_kind else self._replace_values
                 replace(function, result, generator, before)
             # On a CPU, the generator that torch.manual_seed returns is the default one.
@@ -220,6 +224,11 @@ class NoiseSupply:
             if not self._allows_unknown_draws and not self._is_newly_seeded(generator, state):
                 raise UnknownDraw
         return state
+
+
+def _is_called_by_pack() -> bool:
+    """Returns whether the caller's caller is another pack's code."""
+    return provenance.find_file_origin(sys._getframe(2).f_code.co_filename) == provenance.PACK
 
 
 def _is_called_by(*prefixes: str) -> bool:

@@ -24,8 +24,9 @@ from ...node_outputs.calls import results as call_results
 from ...node_outputs.calls.description import NoKey
 from ...node_outputs.calls.results import check_finite
 from ...node_outputs.must_stay import MustStay
-from ...node_outputs.outputs import description, lineage, results, shown, tracer
+from ...node_outputs.outputs import description, lineage, results, shown, torch_settings, tracer
 from ...node_outputs.outputs.lineage import Traced
+from ...node_outputs.outputs.unused_code import UnusedCode
 from ...node_outputs.variables.watch import Observation, VariableWatch
 from ...prompts import graph
 from ...prompts.sockets import WEIGHT_TYPES
@@ -75,6 +76,7 @@ class _Run:
     shown_values: shown.Shown = dataclasses.field(default_factory=dict)
     last_step: list[Any] = dataclasses.field(default_factory=list)
     first_steps: first_steps.FirstSteps | None = None
+    settings: dict[str, str] = dataclasses.field(default_factory=torch_settings.read)  # From before the node.
 
 
 class OutputRecorder:
@@ -93,6 +95,7 @@ class OutputRecorder:
         """defer is set in a guest. It sends the results of sampled nodes in the background."""
         self.entries = FreshCache(node_tracer.call_keys.digests.compute)
         self.models = FreshModels()
+        self.unused = UnusedCode()
         self.watch = watch
         self.steps = StepSender(report)
         self._variables = variables
@@ -297,7 +300,10 @@ class OutputRecorder:
         if is_sampling and job["serves_rows"]:
             with self._direct.running(call.method, traced_options) as check:
                 exchange = functools.partial(self._exchange_rows, job["id"])
-                row_server.serve(call, self._keys.compute(call), exchange, check, self._variables, job["warms_up"])
+                key = self._keys.compute(call)
+                row_server.serve(
+                    call, key, exchange, check, self._variables, self._tracer.code, self.unused, job["warms_up"]
+                )
         calling = self._direct.calling(call.method, traced_options)
         with self.steps.sending(job["id"], run.node) as send_step, calling:
             if is_sampling and job["tries_steps"]:
@@ -385,12 +391,14 @@ class OutputRecorder:
         assert run.conditions is not None
         if run.variables.obstacle:
             raise MustStay(run.variables.obstacle)
-        entry.is_lost = bool(run.variables.usage["changed"])
         data = [listed if values.is_data(listed) else None for listed in outputs]
         is_sampled = run.node in self._job["sampled"]
         # Another GPU would round the data differently, so ComfyUI takes that even if it must make the objects itself.
         has_objects = not all(map(values.is_data, self._list_connected(run.node, outputs)))
         is_repeated = has_objects and not self._may_keep_objects(run)
+        if not is_repeated and (setting := results.find_difference(run.settings, torch_settings.read())):
+            run.variables.usage["changed"] = f"torch:{setting}"
+        entry.is_lost = bool(run.variables.usage["changed"])
         entry.files.update(run.activity.named)
         for socket, listed in enumerate(data):
             if listed is None and not is_repeated:
@@ -416,6 +424,7 @@ class OutputRecorder:
             "is_repeated": is_repeated,
             "files": {**self.entries.list_files(readers), **missing},
             "variables": run.variables.usage,
+            "unused_code": self.unused.list_unused(),
             "generators_before": {name: generators[name] for name in continued},
             "generators_after": {name: after[name] for name in used},
             "leaves_state": run.leaves_state,

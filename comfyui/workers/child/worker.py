@@ -40,8 +40,8 @@ from ..protocol import messages, payload
 from ..running import adapter
 from . import guest_defaults, own_gpu, stand_ins
 from .direct_calls import DirectCalls
-from .fp16_accumulation import Fp16Accumulation
 from .guest_gate import Gate
+from .job_settings import JobSettings
 from .kernel_check import KernelCheck
 from .node_watch import NodeWatch
 from .noise import NoiseSupply
@@ -78,7 +78,7 @@ class Worker:
         self._tuning = tuning
         self._pinned_limit = memory.PinnedLimit()
         self._copy_limit = weight_copies.CopyLimit()
-        self._accumulation = Fp16Accumulation()
+        self._settings = JobSettings()
         self._kernel_check = KernelCheck(self.report, setup["owns_gpu"])
         self._sender = sender
         self._take_denial = take_denial
@@ -114,6 +114,7 @@ class Worker:
         defer = self._sender.defer if self._gate else None
         tracer = Tracer(identify_files, lambda: self._job["prompt"], call_keys)
         tracer.install()
+        self._code = tracer.code
         is_supplied = self._gate.is_supplied if self._gate else None
         watch = NodeWatch(list(setup["packs"].values()), [setup["scratch"], setup["kernel_cache"]], is_supplied)
         environment = None if self._gate else setup["environment"]
@@ -140,9 +141,10 @@ class Worker:
             try:
                 compute = functools.partial(original, prompt_id, unique_id, obj, input_data_all, *args, **kwargs)
                 if self._active_recorder is None:
-                    result = await compute()
+                    with self._recorder.unused.recording():
+                        result = await compute()
                 else:
-                    with contextlib.suppress(Withheld):
+                    with self._recorder.unused.recording(), contextlib.suppress(Withheld):
                         result = await self._active_recorder.run_node(unique_id, obj, input_data_all, compute)
                     if self._stepped_node != unique_id:  # A node without a progress bar counts as one step.
                         self._on_progress(1, 1, None)
@@ -230,8 +232,9 @@ class Worker:
         if recorder is None:  # The next observed job then runs all its nodes.
             self._recorder.forget()
         has_stale_models = recorder is not None and recorder.models.begin_job(job["original"], job["prompt"])
-        if job["epoch"] != self._epoch or has_stale_models or self._accumulation.is_cache_stale(job):
+        if job["epoch"] != self._epoch or has_stale_models or self._settings.is_cache_stale(job):
             self._unload()
+        self._recorder.unused.begin_job([*job["replaced_code"], *self._code.describe()])
         self._kernel_check.begin_job(job["id"], job["checked_code"])
         self._pinned_limit.share(job["direct_children"])
         self._copy_limit.set_growth(job["copy_growth_bytes"])
@@ -377,7 +380,7 @@ class Worker:
         if self._job_id and event == "execution_cached":
             cached = recorder.begin_job(self._job, self._executor.caches.outputs) if recorder else data["nodes"]
             if not cached:
-                self._accumulation.apply(self._job)
+                self._settings.apply(self._job)
             self.report({"type": "active", "id": self._job_id, "passed": list(cached)})
         if self._job_id and event == "executing" and isinstance(data, dict) and data.get("node"):
             self._check_denial()

@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 
 import folder_paths
 
+from ...node_outputs.outputs.replaced_code import ReplacedCode
 from ...prompts import graph
 from ...prompts.sockets import WEIGHT_TYPES
 from ...scheduler import events
@@ -68,6 +69,7 @@ class Preparer:
         self._checks = checks
         self._read_gpus = read_gpus
         self._epoch = 0
+        self._code = ReplacedCode()
         self._parts = RecentParts()
         self._payloads = payload.Cache()
 
@@ -86,12 +88,15 @@ class Preparer:
             if obstacle := self._find_direct_obstacle(job):
                 return events.JobNotPrepared(job.id, obstacle, is_refused=True)
             if job.is_built_in:
-                return self._prepare_built_in(job, data)
-            if job.purpose is Purpose.PRELOAD:
-                data.request = requests.make_bare_request(job, job.cut.prompt, job.cut.targets)
-                data.request["epoch"] = str(action.epoch)
-                return events.JobPrepared(job.id)
-            return self._prepare_workflow(action, data)
+                request = self._prepare_built_in(job, data)
+            elif job.purpose is Purpose.PRELOAD:
+                request = requests.make_bare_request(job, job.cut.prompt, job.cut.targets)
+                request["epoch"] = str(action.epoch)
+            else:
+                request = self._prepare_workflow(action, data)
+            request["replaced_code"] = list(self._code.describe())
+            data.request = request
+            return events.JobPrepared(job.id)
         except Exception as error:  # A check reads the code of other packs, and the job's child must not stay reserved.
             failure = job_errors.describe_refusal(error, job.item.prompt)
             return events.JobNotPrepared(job.id, str(error) or type(error).__name__, failure)
@@ -115,17 +120,17 @@ class Preparer:
             file_bytes, lambda: sum(gpu.memory_bytes for gpu in self._read_gpus() if gpu.name == job.gpu)
         )
 
-    def _prepare_built_in(self, job: Job, data: JobData) -> events.Event:
-        data.request = requests.make_bare_request(job, readiness_job.DIRECT_PROMPT, [readiness_job.TARGET])
-        data.request["epoch"] = f"readiness {job.id}"  # The child's cache would otherwise answer without the GPU.
-        data.request["sampled"] = [readiness_job.KERNELS, readiness_job.TARGET]
-        data.request["adoptable"] = [readiness_job.KERNELS]  # The smoke test has ComfyUI adopt the result.
-        data.request["returned"] = {readiness_job.KERNELS: [0]}
+    def _prepare_built_in(self, job: Job, data: JobData) -> JobRequest:
+        request = requests.make_bare_request(job, readiness_job.DIRECT_PROMPT, [readiness_job.TARGET])
+        request["epoch"] = f"readiness {job.id}"  # The child's cache would otherwise answer without the GPU.
+        request["sampled"] = [readiness_job.KERNELS, readiness_job.TARGET]
+        request["adoptable"] = [readiness_job.KERNELS]  # The smoke test has ComfyUI adopt the result.
+        request["returned"] = {readiness_job.KERNELS: [0]}
         data.answers = Answers(folder_paths.get_temp_directory(), spare_ram_bytes=memory.measure_result_ram())
         data.results = NodeResults(data.answers)
-        return events.JobPrepared(job.id)
+        return request
 
-    def _prepare_workflow(self, action: PrepareJob, data: JobData) -> events.Event:
+    def _prepare_workflow(self, action: PrepareJob, data: JobData) -> JobRequest:
         job = action.job
         request, data.payloads = requests.make_request(job, action.sent, self._payloads)
         data.skipped_loaders = self.sole_copies.choose(job)
@@ -140,8 +145,7 @@ class Preparer:
             data.payloads = {**data.payloads, **own_data}
         request["epoch"] = str(action.epoch)
         request["checked_code"] = self._checks.find_checked_code(job.gpu)
-        data.request = request
-        return events.JobPrepared(job.id)
+        return request
 
 
 def _find_ram_shortage(loaders: graph.Prompt, is_static: bool) -> str:

@@ -224,15 +224,13 @@ class Children:
             log.debug("distorch: cannot compare the results of a check on %s", data.job.gpu, exc_info=True)
 
     def _judge_repeat(self, job_id: int) -> messages.JobFailure | None:
-        """Compares the results of a check that has ended. Returns why they do not prove a worker's other code."""
+        """Compares the results of a check that has ended. Returns a failure if that is impossible."""
         data = self._find_usable(job_id)
         if data is None or data.job.reference is None or data.job.is_done:
             return None
         try:
-            failure = repeats.judge_replacements(data.job, data.repeat, self._post)
-            if failure is None:
-                self._post(events.ExclusionsRead(self._checks.conclude(data.job, data.repeat, data.has_other_version)))
+            self._post(events.ExclusionsRead(self._checks.conclude(data.job, data.repeat, data.has_other_version)))
         except Exception as error:  # Another PC may send any values.
             log.debug("distorch: cannot compare the results of a check on %s", data.job.gpu, exc_info=True)
             return repeats.refuse(f"the results of its check cannot be compared ({type(error).__name__})")
-        return failure
+        return None

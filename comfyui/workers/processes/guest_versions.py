@@ -11,6 +11,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
+from ...node_outputs.outputs.replaced_code import MAX_NAME_CHARACTERS
 from ...prompts import graph
 from ...scheduler import events
 from ...scheduler.retries.proofs import GuestVersion, omit_numbers
@@ -21,7 +22,7 @@ from ..planning.functions import Executed
 from ..protocol import guest
 from ..protocol.messages import JobFailure, Sources
 from . import repeats
-from .repeats import MAX_NAME_CHARACTERS, refuse
+from .repeats import refuse
 
 log = logging.getLogger("distorch")
 

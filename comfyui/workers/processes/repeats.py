@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -19,13 +19,11 @@ import torch
 from ...node_outputs.calls import keys
 from ...node_outputs.calls import results as call_results
 from ...node_outputs.calls.first_steps import FirstSteps
-from ...node_outputs.outputs import replaced_code, results
+from ...node_outputs.outputs import results
 from ...prompts import graph
 from ...prompts.graph import Prompt
 from ...prompts.plan import INPUT_NODE, make_stand_in
-from ...scheduler import events
 from ...scheduler.retries import failures
-from ...scheduler.retries.proofs import Replacements
 from ...scheduler.workers.job import Job
 from ..job_data.node_results import NodeResults
 from ..planning import files
@@ -36,8 +34,6 @@ ROUNDING_FACTOR = 4  # A step's error may be so many times the effect of first_s
 MAX_STEP_ERROR = 0.2  # It applies if that effect is large.
 MAX_OUTPUT_ERROR = 0.02  # Of a node that does not sample.
 
-MAX_NAME_CHARACTERS = 100  # Of a function that another PC names.
-
 
 class OwnResult(NamedTuple):
     """ComfyUI's result of one node."""
@@ -45,7 +41,6 @@ class OwnResult(NamedTuple):
     outputs: list[list[Any] | None]  # It has None for each output that holds objects.
     first_steps: FirstSteps | None  # Those of its first sampling.
     model: object = None  # See Checks.describe_model.
-    returns_sampling: bool = False  # Its first output is the value of that sampling.
 
 
 @dataclasses.dataclass(frozen=True)
@@ -63,22 +58,6 @@ class Repeat(NamedTuple):
     nodes: Mapping[str, Any]  # Each is an outputs.results.Result, or None if it is lost.
     codes: list[dict[str, str]]  # The different results of ReplacedCode.describe before those nodes.
     is_partial: bool = False  # The job has failed after those nodes.
-
-
-def describe_own(outputs: list[list[Any] | None], sampling: OwnResult | None) -> OwnResult:
-    if sampling is None:
-        return OwnResult(outputs, None)
-    returns_sampling = bool(sampling.outputs) and _returns(outputs, sampling.outputs[0] or [])
-    return sampling._replace(outputs=outputs, returns_sampling=returns_sampling)
-
-
-def _returns(outputs: Any, parts: list[torch.Tensor]) -> bool:
-    """Returns whether the first output of a node is a latent with some tensors."""
-    try:
-        pairs = zip(keys.list_parts(outputs[0][0]["samples"]), parts, strict=True)
-        return all(torch.equal(found.cpu(), part.to(found.dtype)) for found, part in pairs)
-    except (AttributeError, LookupError, TypeError, ValueError):
-        return False
 
 
 def read_own(job: Job) -> OwnResults:
@@ -103,41 +82,6 @@ def read_repeat(job: Job, sent: NodeResults) -> Repeat:
 
 def has_changed_files(job: Job) -> bool:
     return any(files.stamp_reference(reference) != stamps for reference, stamps in read_own(job).stamps.items())
-
-
-def judge_replacements(job: Job, repeat: Repeat, post: Callable[[events.Event], object]) -> messages.JobFailure | None:
-    """Reports the functions that a worker has replaced differently. Returns why a proof of those has failed."""
-    compared = (replaced_code.compare(read_own(job).code, code) for code in repeat.codes)
-    found = list(dict.fromkeys(filter(None, compared)))
-    if repeat.codes and not found:
-        post(events.ReplacementsRead(job.gpu, None))
-    obstacle = _explain_unproven(job, repeat, found) if job.is_proof and found else ""
-    for each in found:
-        proof = each.name_proof(job.plan, job.worker_kind) if job.is_proof and not obstacle else ""
-        post(events.ReplacementsRead(job.gpu, each, proof))
-    if not obstacle:
-        return None
-    label = found[0].labels[0][:MAX_NAME_CHARACTERS]
-    return refuse(f"a node pack has replaced {label} on only one side, and {obstacle}. Use the same packs on both")
-
-
-def _explain_unproven(job: Job, repeat: Repeat, found: list[Replacements]) -> str:
-    """A shortened sampling proves only the code before it, so no such function may run in or after its steps."""
-    if node := find_difference(job, repeat.nodes):
-        return f"{graph.describe_node(job.item.prompt, node)} gives another result there"
-    if has_changed_files(job):
-        return "a model file was replaced during its test"
-    labels = {label for each in found for label in each.labels}
-    for node, own in read_own(job).nodes.items():
-        if job.tries_steps and own.first_steps is not None and node in repeat.nodes:
-            result = repeat.nodes[node]
-            reached = own.first_steps["replaced"]
-            steps = result["first_steps"]
-            has_equal_steps = reached is not None and reached == steps.get("replaced") and labels.isdisjoint(reached)
-            returns_sampling = own.returns_sampling and _returns(result["outputs"], steps["arguments"]["latent_image"])
-            if not has_equal_steps or not returns_sampling:
-                return f"no test on an unequal GPU covers its use in {graph.describe_node(job.item.prompt, node)}"
-    return ""
 
 
 def refuse(summary: str) -> messages.JobFailure:

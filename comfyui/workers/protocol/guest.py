@@ -17,7 +17,7 @@ from typing import Any
 
 # Two PCs' packs work together if this is equal. Raise it if a message changes its form or its meaning, or if a
 # guest's results would no longer be ComfyUI's. Other changes at most give a node another key, so it is not adopted.
-PROTOCOL_VERSION = 8
+PROTOCOL_VERSION = 9
 NODES_FILE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "guest_nodes.txt")
 FILE_EXTENSIONS = (".safetensors", ".sft", ".gguf")
 PICKLE_EXTENSIONS = (".bin", ".ckpt", ".pt", ".pth")
@@ -31,6 +31,7 @@ MAX_FILES = 256
 MAX_INPUTS = 256
 MAX_INPUT_BYTES = 2 << 30
 MAX_NAME_CHARACTERS = 1024
+MAX_REPLACED_FUNCTIONS = 10_000
 MAX_DEPTH = 16  # It limits the nesting of a node's inputs.
 MAX_REPORTS = 100_000  # It limits a job's nodes and the parts of its results together.
 MAX_TEXT_CHARACTERS = 1 << 16  # It limits an error or a traceback.
@@ -109,8 +110,10 @@ def check_job(job: dict[str, Any], classes: Container[str]) -> None:
         _check_node(node, prompt, classes)
     for field in ("epoch", "checked_code"):
         _read(job, field, str)
-    for field in ("has_fp16_accumulation", "serves_rows", "warms_up", "tries_steps"):
+    for field in ("serves_rows", "warms_up", "tries_steps"):
         _read(job, field, bool)
+    _read(job, "torch_settings", dict)
+    _read_names(job, "replaced_code", MAX_REPLACED_FUNCTIONS)
     for digest in (*_read_names(job, "inputs", MAX_INPUTS), *_read(job, "source_files", dict).values()):
         _check_digest(digest)
     fields = ("targets", "sampled", "final", "skipped_loaders")

@@ -84,7 +84,8 @@ class JobRequest(TypedDict):
     exported: dict[str, list[int]]  # If adoptable is set: the nodes and sockets that nodes outside the job receive.
     skipped_loaders: list[str]  # Those among adoptable that ComfyUI must not run. See job_data/sole_copies.py.
     gpu_model: str  # That of ComfyUI's GPU, if adoptable is set. See memory.identify_gpu_model.
-    has_fp16_accumulation: bool  # In ComfyUI's process, if adoptable is set.
+    torch_settings: dict[str, str]  # Those of ComfyUI's process. They apply if adoptable is set.
+    replaced_code: list[str]  # The functions that packs have replaced in ComfyUI's process. See UnusedCode.
     returned: dict[str, list[int]]  # The nodes and sockets whose outputs it sends at its end. See name_outputs.
     direct_children: int  # So many share ComfyUI's limit for pinned RAM with it.
     copy_growth_bytes: int | None  # See workers/job_data/weight_copies.py.
@@ -130,7 +131,8 @@ class GuestJob(TypedDict):
     adoptable: list[str] | None
     exported: dict[str, list[int]]
     skipped_loaders: list[str]
-    has_fp16_accumulation: bool
+    torch_settings: dict[str, str]
+    replaced_code: list[str]
     files: dict[str, GuestFile]  # By the names in its nodes.
     embeddings: dict[str, GuestFile]  # By the names in its texts.
     defaults: dict[str, dict[str, Any]]  # By node: the sender's values of the inputs that it omits.

@@ -47,6 +47,11 @@ def sample_euler_ancestral(model, x, *args, **kwargs):
     return sample_euler(model, x + torch.randn(x.shape, device=x.device, generator=generator), *args, **kwargs)
 
 
+class KSampler:
+    SAMPLERS = ["euler", "heun", "euler_ancestral"]
+    SCHEDULERS = ["simple"]
+
+
 class KSAMPLER:
     def __init__(self, sampler_function, extra_options=None):
         self.sampler_function = sampler_function

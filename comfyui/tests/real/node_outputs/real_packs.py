@@ -17,6 +17,7 @@ PACKS = (
     "ComfyUI_IPAdapter_plus",
     "ComfyUI_UltimateSDUpscale",
     "RES4LYF",
+    "efficiency-nodes-comfyui",
     "rgthree-comfy",
 )
 AMPLE_RAM_MIB = 1 << 20
@@ -91,6 +92,28 @@ def ultimate_upscale(g):
     )
 
 
+def efficient(g):
+    sizes = {"empty_latent_width": 64, "empty_latent_height": 64}
+    loader = g.add("Efficient Loader", ckpt_name="xl.safetensors", positive="a fox", negative="blurry", **sizes)[0]
+    g.model, positive, negative, latent, vae = ([loader, socket] for socket in range(5))
+    g.texts = {"positive": positive, "negative": negative}
+    return [g.sample("KSampler (Efficient)", latent, optional_vae=vae, preview_method="none")[0], 5]
+
+
+def efficient_sampler(g):
+    return [g.load().sample("KSampler (Efficient)", optional_vae=g.vae)[0], 5]
+
+
+def set_precision(bits):
+    """Returns a workflow that sets PyTorch's default dtype, and samples nothing."""
+
+    def build(g):
+        g.add("PreviewAny", source=g.add("Set Precision", latent_image=g.make_latent(), precision=bits, set_default=True))
+        return g.make_image()
+
+    return build
+
+
 QUEUED = (face_detailer, ip_adapter, clown_sampler, clownshark_sampler, wan_nag, scheduled_cfg, wrapper, interpolation)
 WORKFLOWS = (*QUEUED, passed, packs_loader, upscaled, ultimate_upscale)
 
@@ -121,6 +144,21 @@ class RealPacks(Case):
             self.assertEqual((result.engine, result.products), ("comfyui", 0), result.log)
             self.assert_like_fresh(result, wrapper, seed)
         self.assertGreater(count_own_loads(), loads)
+
+    def test_a_sampler_that_keeps_its_results_in_a_variable_stays_in_comfyui(self):
+        for build in (efficient_sampler, efficient):
+            for seed in range(3):
+                result = self.serve(build, seed)
+                self.assertIn("tsc_utils.", result.log)
+                print(result.log)
+                self.assert_like_fresh(result, build, seed)
+
+    def test_the_default_dtype_of_an_earlier_prompt_reaches_the_child(self):
+        stock = self.assert_served(plain)[0]
+        self.addCleanup(self.pc.compute, self.pc.make(set_precision("32"), self.tag))
+        self.pc.compute(self.pc.make(set_precision("64"), self.tag))
+        self.tag = self.pc.make_tag()
+        self.assertFalse(numpy.array_equal(self.assert_served(plain)[0].values, stock.values))
 
     def test_pixels_fp8_with_lora(self):
         """ComfyUI rounds the patched weights only after its first forward, so the reference has the same history."""

@@ -53,7 +53,8 @@ class PC:
         self.base = folder / "comfyui"
         self.models = self.base / "models"
         self.gpu = folder / "gpu"
-        self.gpu_env = {"SIMULATED_GPU": str(self.gpu), "PYTHONPATH": str(HERE / "libraries")} if has_gpu else {}
+        libraries = os.pathsep.join(filter(None, [str(HERE / "libraries"), os.environ.get("PYTHONPATH")]))
+        self.gpu_env = {"SIMULATED_GPU": str(self.gpu), "PYTHONPATH": libraries} if has_gpu else {}
         if has_gpu:
             create = [every_process.PC_SOURCE, "create", self.gpu, "linux", gpu]
             subprocess.run([sys.executable, "-I", *create], check=True)
@@ -73,8 +74,9 @@ class PC:
         run = self.comfy.run({"1": {"class_type": "WriteModels", "inputs": inputs}})
         assert run.status == "success", run.error
 
-    def run_queue(self, build: Build, seeds: Sequence[int], **extra_data: Any) -> list[Result]:
-        prompts = [Workflow(self._read_defaults, "", seed) for seed in seeds]
+    def run_queue(self, build: Build, seeds: Sequence[int], tag: str = "", **extra_data: Any) -> list[Result]:
+        """A new tag loads all models again."""
+        prompts = [Workflow(self._read_defaults, tag, seed) for seed in seeds]
         names = [str(next(self._numbers)) for _ in seeds]
         for g, name in zip(prompts, names):
             g.add("Keep", value=build(g), name=name)
@@ -92,7 +94,13 @@ class PC:
 
 class Home:
     def __init__(
-        self, options: Any, name: str, checkouts: Sequence[pathlib.Path], gpus: Sequence[str], packs: Sequence[Any] = ()
+        self,
+        options: Any,
+        name: str,
+        checkouts: Sequence[pathlib.Path],
+        gpus: Sequence[str],
+        packs: Sequence[Any] = (),
+        dens_packs: Sequence[Any] = (),
     ) -> None:
         """checkouts and gpus are those of den and attic. Call start_agents next, and stop at the end."""
         folder = options.folder / name
@@ -102,7 +110,8 @@ class Home:
             stack.callback(self.cluster.stop)
             self._env = self.cluster.env
             env = {"DISTORCH_CONNECTION": self.cluster.connection("comfyui"), "DISTORCH_LOCAL_NODES": "den"}
-            self.den = PC(checkouts[0], folder / "den", gpus[0], {**env, "DISTORCH_WAIT_MINUTES": "5"}, packs)
+            env["DISTORCH_WAIT_MINUTES"] = "5"
+            self.den = PC(checkouts[0], folder / "den", gpus[0], env, [*packs, *dens_packs])
             stack.callback(self.den.comfy.stop)
             self.attic = PC(checkouts[1], folder / "attic", gpus[1], {}, packs)
             stack.callback(self.attic.comfy.stop)

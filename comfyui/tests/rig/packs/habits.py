@@ -197,6 +197,14 @@ class MessagingSampler(nodes.KSampler):
         return super().run(**inputs)
 
 
+class FastSampler(nodes.KSampler):
+    """Changes a setting of PyTorch for all later prompts."""
+
+    def run(self, **inputs):
+        torch.set_float32_matmul_precision("high")
+        return super().run(**inputs)
+
+
 class LoraStack(nodes.LoraLoaderModelOnly):
     """Only patches a clone, as the LoRA loaders of most packs do."""
 

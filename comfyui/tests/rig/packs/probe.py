@@ -335,19 +335,25 @@ def install(routes):
         replace(files, "measure_models", measure_models if is_real else lambda *listed: len(listed) * MODEL_BYTES)
         return web.json_response({})
 
-    @routes.post("/probe/fp16-accumulation")
-    async def set_fp16_accumulation(request):
-        """Changes this process's setting, as some packs' loaders do."""
-        torch.backends.cuda.matmul.allow_fp16_accumulation = (await request.json())["is_on"]
-        return web.json_response({})
+    @routes.post("/probe/torch-settings")
+    async def set_torch_settings(request):
+        """Changes this process's settings, as some packs' nodes do. Returns all of them."""
+        torch_settings = load("node_outputs.outputs.torch_settings")
+        torch_settings.write(await request.json())
+        return web.json_response(torch_settings.read())
+
+    replacement = {}
 
     @routes.post("/probe/replace-function")
     async def replace_function(request):
-        """Scales each sampled latent in this process alone, outside the model's call. A factor of 0 undoes that."""
-        factor = (await request.json())["factor"]
-        original = inspect.unwrap(nodes.make_latent)
-        scaling = functools.wraps(original)(lambda samples: original(factor * samples))
-        nodes.make_latent = scaling if factor else original
+        """Replaces a function of the module nodes in this process alone, and scales its first argument.
+
+        The replacement reads its factor from a variable. A factor of 0 restores the function.
+        """
+        replacement.update(await request.json())
+        original = inspect.unwrap(getattr(nodes, replacement["name"]))
+        scaling = functools.wraps(original)(lambda samples: original(replacement["factor"] * samples))
+        setattr(nodes, replacement["name"], scaling if replacement["factor"] else original)
         return web.json_response({})
 
     @routes.post("/probe/fail-check")
