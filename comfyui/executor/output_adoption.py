@@ -78,7 +78,11 @@ class OutputAdoption(JobReader):
     def _note_lost(self, node: str) -> Any:
         """Returns None, or raises Miss. ComfyUI can repeat an encoding that an earlier job has sent."""
         if node in self._plan.sampled:
-            raise Miss(f"a result of {self._job.gpu} is lost")
+            raise Miss(self._explain_loss())
+
+    def _explain_loss(self) -> str:
+        """The results of a failed job may be freed while ComfyUI reads them."""
+        return self._explain_absence() if self._job.error else f"a result of {self._job.gpu} is lost"
 
     def _note_received(self, inputs: Inputs) -> dict[str, list[Any]]:
         """Returns the outputs of the adopted nodes of which a node is the first receiver, by those nodes."""
@@ -142,7 +146,7 @@ class OutputAdoption(JobReader):
 
     def _read(self, name: str) -> Any:
         if (found := self._results.read(name)) is None:
-            raise Miss(f"a result of {self._job.gpu} is lost")
+            raise Miss(self._explain_loss())
         return found
 
     def _identify_forwarded(

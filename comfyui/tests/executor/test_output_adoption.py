@@ -85,6 +85,12 @@ class GuestsResult(unittest.TestCase):
         self.assertEqual(self.run_node(variables=used), [["ComfyUI's"]])
         self.assertEqual(self.run_node(variables=used, missing_files=("qwen.safetensors",)), [["the guest's"]])
 
+    def test_a_result_that_a_failed_job_has_freed_names_the_failure(self):
+        adoption = make_adoption(None, RESULT, is_guest=True)
+        adoption._job.error = "node 2 changes a variable"
+        asyncio.run(adoption.run("upscale", mock.AsyncMock(), object(), {}))
+        self.assertEqual(adoption.reason, "its job on attic ended: node 2 changes a variable")
+
     def test_a_malformed_one_fails_no_prompt(self):
         for changes in (
             {"outputs": 1},

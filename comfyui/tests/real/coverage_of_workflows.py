@@ -255,7 +255,9 @@ def list_repetitions(found, plan, pc):
         if not is_costly(value):
             continue
         if has_label(value, "side_effects"):
-            cause = "shows or saves something"
+            cause = "saves something"
+        elif has_label(value, "variables"):
+            cause = "changes a variable"
         elif not is_in_job(prompt, job, node):
             cause = "is not in the job" + (f" ({left_out})" if left_out else "")
         else:

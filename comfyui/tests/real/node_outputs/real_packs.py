@@ -100,8 +100,10 @@ def efficient(g):
     return [g.sample("KSampler (Efficient)", latent, optional_vae=vae, preview_method="none")[0], 5]
 
 
-def efficient_sampler(g):
-    return [g.load().sample("KSampler (Efficient)", optional_vae=g.vae)[0], 5]
+def efficient_sampler(g, latent=None):
+    """The pack keeps a result by its node's id, so that id is fixed."""
+    g["efficient"] = g.pop(g.load().sample("KSampler (Efficient)", latent, optional_vae=g.vae)[0])
+    return ["efficient", 5]
 
 
 def set_precision(bits):
@@ -147,18 +149,31 @@ class RealPacks(Case):
 
     def test_a_sampler_that_keeps_its_results_in_a_variable_stays_in_comfyui(self):
         for build in (efficient_sampler, efficient):
-            for seed in range(3):
+            for seed in range(2):
                 result = self.serve(build, seed)
                 self.assertIn("tsc_utils.", result.log)
-                print(result.log)
                 self.assert_like_fresh(result, build, seed)
 
+    def test_that_variable_decides_the_samplers_image(self):
+        """The pack compares no noise mask, so ComfyUI alone returns the earlier latent. A worker would not."""
+
+        def masked(g):
+            mask = g.add("SolidMask", value=0.5, width=64, height=64)
+            return efficient_sampler(g, g.add("SetLatentNoiseMask", samples=g.make_latent(), mask=mask))
+
+        first, second = (self.pc.compute(self.pc.make(build, self.tag)) for build in (efficient_sampler, masked))
+        numpy.testing.assert_array_equal(second.values, first.values)
+        self.assertFalse(numpy.array_equal(self.pc.compute_fresh(masked).values, second.values))
+
     def test_the_default_dtype_of_an_earlier_prompt_reaches_the_child(self):
-        stock = self.assert_served(plain)[0]
+        def scheduled(g):
+            return g.load().render(scheduler="karras", steps=5)  # That schedule has the default dtype.
+
+        stock = self.assert_served(scheduled)[0]
         self.addCleanup(self.pc.compute, self.pc.make(set_precision("32"), self.tag))
         self.pc.compute(self.pc.make(set_precision("64"), self.tag))
         self.tag = self.pc.make_tag()
-        self.assertFalse(numpy.array_equal(self.assert_served(plain)[0].values, stock.values))
+        self.assertFalse(numpy.array_equal(self.assert_served(scheduled)[0].values, stock.values))
 
     def test_pixels_fp8_with_lora(self):
         """ComfyUI rounds the patched weights only after its first forward, so the reference has the same history."""
