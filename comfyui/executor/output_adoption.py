@@ -104,7 +104,7 @@ class OutputAdoption(JobReader):
         result: results.Result | None = of_job.read_result(node) or self._note_lost(node)
         if result is None:
             return None
-        self._compare_variables(node, instance, result["variables"])
+        self._compare_variables(node, instance, result)
         self._compare_result(node, result)
         if callback and result["last_step"]:
             previews.show_last(callback, result["last_step"])
@@ -192,16 +192,18 @@ class OutputAdoption(JobReader):
         self._dispatcher.post(events.ReplacementsRead(job.gpu, found))
         raise Miss(f"its job cannot be used, because of {cause}")
 
-    def _compare_variables(self, node: str, instance: Any, used: usage.Usage) -> None:
+    def _compare_variables(self, node: str, instance: Any, result: results.Result) -> None:
         """A change is no Difference, because the child keeps its models. It may only have filled a cache."""
         own = self._tracer.variables
+        used = result["variables"]
         is_guest = self._job.is_guest
         if self._plan.missing_files:  # ComfyUI cannot run this prompt, so neither its RAM nor its models matter.
             read = {label: digest for label, digest in used["read"].items() if label != model_caches.LABEL}
             used = {**used, "read": read, "models": {}}
         if label := used["changed"] or own.find_unassignable(used, instance, is_guest):
             raise Miss(f"{self._name(node)} changes the variable {labels.show(label)}")
-        if label := own.find_old_model(used, instance, self._list_supplied if is_guest else None):
+        list_supplied = functools.partial(self._list_supplied, result) if is_guest else None
+        if label := own.find_old_model(used, instance, list_supplied):
             cause = f"a file has changed since ComfyUI has loaded its model in {labels.show(label)}"
             raise Miss(f"{self._name(node)} stays in ComfyUI, because {cause}. Restart ComfyUI to load that file")
         if label := own.find_difference(used, instance, is_guest):
@@ -212,17 +214,21 @@ class OutputAdoption(JobReader):
             cause = f"{labels.show(label)}, which had another value for {self._name(node)} on {self._job.gpu}"
             raise Difference(cause, has_other_data=True, is_stale=usage.needs_restart(label))
 
-    def _list_supplied(self) -> list[str]:
-        """Returns the paths of the files that the prompt names."""
-        return [path for value in self._job.item.prompt.values() for path in files.stamp(value)]
+    def _list_supplied(self, result: results.Result) -> list[str]:
+        """Returns the paths of the files that the prompt names, and of those that a guest's packs have found."""
+        named = [path for value in self._job.item.prompt.values() for path in files.stamp(value)]
+        return [*named, *pack_files.list_paths(result["files"], labels.list_installed_packs())]
 
     def _compare_result(self, node: str, result: results.Result) -> None:
         # A guest's files count by their identities in the key. It must not make this PC read a path of its choice.
         if not self._job.is_guest and (path := file_stamps.find_changed(result["files"])):
             cause = f"{os.path.basename(path)}, which has changed on the disk and affects {self._name(node)}"
             raise Difference(cause, has_other_data=True)
-        if self._job.is_guest and (name := pack_files.find_existing(result["files"], labels.list_installed_packs())):
-            raise Difference(f"{name}, which {self._job.gpu} lacks", has_other_data=True)
+        if self._job.is_guest and (found := pack_files.find_mismatch(result["files"], labels.list_installed_packs())):
+            gpu = self._job.gpu
+            state = f"{gpu} lacks" if found.is_missing_there else f"differs on {gpu}"
+            cause = f"only {gpu} has" if found.is_missing_here else f"{state}. Copy it there"
+            raise Difference(f"{found.name}, which {cause}", has_other_data=True, is_stale=True)
         states = results.read_generators()
         expected = {} if self._plan.missing_files else result["generators_before"]
         if any(states.get(name) != state for name, state in results.resolve_counterpart(expected).items()):

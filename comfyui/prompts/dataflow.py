@@ -173,8 +173,9 @@ class Dataflow:
 
     def _is_sampler(self, node: str) -> bool:
         """A wrapper's sampler has its own type of model."""
-        outputs = self.classes[node].outputs
-        if self.is_bundle(node):
+        kind = self.classes[node]
+        outputs = kind.outputs
+        if self.is_bundle(node) or kind.is_builtin and kind.is_output:
             return False
         if self.find_diffusion_loaders(node) and ("LATENT" in outputs or "IMAGE" in outputs):
             return True

@@ -11,18 +11,22 @@ from __future__ import annotations
 
 import collections
 import dataclasses
-from collections.abc import Collection, Container, Iterable, Mapping
+from collections.abc import Collection, Container, Hashable, Iterable, Mapping
 
 from . import graph, guests, moves
 from .dataflow import Dataflow, Model
 from .graph import Prompt, ancestors, links
+from .guests import Guest
 from .moves import Move
-from .plan import INPUT_NODE, JobPlan, WorkerKind, is_chained, make_stand_in, refuse_jobs
+from .plan import INPUT_NODE, Gaps, JobPlan, WorkerKind, is_chained, make_stand_in, refuse_jobs
 from .refusals import NO_SAMPLER, Obstacle, Refusal
 from .sockets import RESULT_TYPES, WEIGHT_TYPES
 
 CODE_TYPES = {"SAMPLER", "NOISE"}
 MAX_PREPARING_BYTES = 1 << 30  # The child that prepares a guest's data loads no larger model.
+GAP_OBSTACLES = (Obstacle.LACKING_PACK, Obstacle.FAILS_ON_GUEST)
+
+Outcome = JobPlan | Refusal
 
 
 class Planner:
@@ -42,24 +46,31 @@ class Planner:
         self._after_optional = graph.find_dependents(flow.prompt, flow.order, optional.__contains__)
         self._inputs: dict[str, Refusal] = {}  # The nodes whose data ComfyUI must send.
 
-    def plan(self) -> dict[WorkerKind, JobPlan | Refusal]:
-        """Returns the job of each kind of worker. Guests that accept the same nodes share one object."""
+    def plan(self, gaps: Mapping[str, Gaps]) -> tuple[dict[WorkerKind, Outcome], dict[str, Outcome]]:
+        """Returns the job of each kind of worker, and that of each equipped guest in gaps.
+
+        Guests that accept the same nodes share one object.
+        """
         if loop := self._flow.find_pack_loop():
-            return refuse_jobs(self._flow.refuse(Obstacle.LOOP, loop))
+            return refuse_jobs(self._flow.refuse(Obstacle.LOOP, loop)), {}
         blocked = self._block({})
-        local = self._build(blocked)
+        local = self._build(self._flow.prompt, blocked)
         if isinstance(local, Refusal):
-            return refuse_jobs(local)
-        jobs: dict[WorkerKind, JobPlan | Refusal] = {WorkerKind.LOCAL: local}
-        by_refusals: dict[tuple[tuple[str, Refusal], ...], JobPlan | Refusal] = {}
-        for worker in (WorkerKind.CONSENTING, WorkerKind.CONFINED, WorkerKind.UNCONFINED):
-            division = self._divide(local, worker)
-            key = tuple(division.refused.items())
-            if key not in by_refusals:
-                job = self._restrict(local, blocked, worker, division) if key else self._adapt(local, division.inputs)
-                by_refusals[key] = job
-            jobs[worker] = by_refusals[key]
-        return jobs
+            return refuse_jobs(local), {}
+        prompt = self._bypass_saving(local)
+        widest = local if prompt is self._flow.prompt else self._build(prompt, blocked)
+        assert isinstance(widest, JobPlan)
+        by_division: dict[Hashable, Outcome] = {}
+
+        def plan_guest(guest: Guest) -> Outcome:
+            division = self._divide(widest, guest)
+            key = division.inputs, tuple(division.refused.items())
+            if key not in by_division:
+                by_division[key] = self._restrict(prompt, widest, blocked, guest, division)
+            return by_division[key]
+
+        jobs = {kind: local if kind is WorkerKind.LOCAL else plan_guest(Guest(kind)) for kind in reversed(WorkerKind)}
+        return jobs, {gpu: plan_guest(Guest(WorkerKind.EQUIPPED, each)) for gpu, each in gaps.items()}
 
     # The following methods decide which nodes stay in ComfyUI.
 
@@ -150,15 +161,15 @@ class Planner:
 
     # The following methods build a job.
 
-    def _build(self, blocked: Mapping[str, Refusal], preparing: Container[str] = ()) -> JobPlan | Refusal:
-        """preparing are the loaders that a child on this PC runs for a guest."""
+    def _build(self, prompt: Prompt, blocked: Mapping[str, Refusal], preparing: Container[str] = ()) -> Outcome:
+        """prompt may be from _bypass_saving. preparing are the loaders that a child on this PC runs for a guest."""
         flow = self._flow
         targets = self._list_targets(blocked)
         child_prompt: Prompt = {}
-        for node in ancestors(flow.prompt, targets, lambda node: node in blocked or node in self._inputs):
+        for node in ancestors(prompt, targets, lambda node: node in blocked or node in self._inputs):
             refusal = self._inputs.get(node) or blocked.get(node)  # Only a lazy node can have a blocked input.
             stand_in = make_stand_in(INPUT_NODE, reason=str(refusal)) if refusal else None
-            child_prompt[node] = stand_in or graph.with_inputs(flow.prompt[node], {})
+            child_prompt[node] = stand_in or graph.with_inputs(prompt[node], {})
         in_job = child_prompt.keys() - blocked.keys() - self._inputs.keys()
         staying = [node for node in flow.order if node in blocked and node in flow.needed]
         if not (samplers := frozenset(in_job.intersection(flow.samplers))):
@@ -290,31 +301,59 @@ class Planner:
 
     # The following methods are about guests.
 
-    def _divide(self, job: JobPlan, worker: WorkerKind) -> guests.Division:
-        return guests.divide(job, worker, self._listed, self._flow.catalog.measure_models, self._offered)
+    def _bypass_saving(self, job: JobPlan) -> Prompt:
+        """Returns the prompt with a job's links led around ComfyUI's nodes that save or show a value and pass it on.
+
+        No guest runs those. ComfyUI compares each adopted node's inputs, so it would notice a changed value.
+        """
+        flow = self._flow
+        passed: dict[graph.Link, graph.Link] = {}
+        for node in filter(job.runs, job.child_prompt):
+            kind = flow.classes[node]
+            if kind.is_builtin and kind.is_output and not kind.is_pure and len(kind.outputs) == 1:
+                sources = [link for link in flow.sources[node] if flow.type_of(*link) == kind.outputs[0]]
+                if len(sources) == 1:
+                    passed[node, 0] = passed.get(sources[0], sources[0])
+
+        def bypass(value: graph.Node) -> graph.Node:
+            changes = {name: list(passed[link]) for name, link in links(value).items() if link in passed}
+            return graph.with_inputs(value, changes)
+
+        return {node: bypass(value) for node, value in flow.prompt.items()} if passed else flow.prompt
+
+    def _divide(self, job: JobPlan, guest: Guest) -> guests.Division:
+        return guests.divide(self._flow, job, guest, self._listed, self._offered)
 
     def _restrict(
-        self, local: JobPlan, blocked: Mapping[str, Refusal], worker: WorkerKind, division: guests.Division
-    ) -> JobPlan | Refusal:
+        self, prompt: Prompt, widest: JobPlan, blocked: Mapping[str, Refusal], guest: Guest, division: guests.Division
+    ) -> Outcome:
         """Returns the job without the nodes that a guest refuses, and without their descendants.
 
         A child on this PC runs a small refused loader, as far as its model only prepares data. The guest must still get
-        each sampler of a listed loader, because the scheduler expects the same steps from every GPU.
+        each sampler of a listed loader, because the scheduler expects the same steps from every GPU. With gaps, one
+        such sampler suffices, because a forecast that is off costs less than an idle GPU.
         """
+        if not division.refused:
+            return self._adapt(widest, division.inputs)
         flow = self._flow
-        small = (node for node in division.refused if flow.sizes[node] <= MAX_PREPARING_BYTES)
+        lacked = [node for node, refusal in division.refused.items() if refusal.obstacle in GAP_OBSTACLES]
+        unused = {*division.refused, *(model.loader for node in lacked for model in flow.taken[node])}
+        small = (node for node in unused if flow.sizes[node] <= MAX_PREPARING_BYTES)
         preparing = {node for node in small if node not in self._listed} & self._loaders - self._samplers_loaders
-        job = self._build(blocked, preparing) if preparing else local
+        job = self._build(prompt, blocked, preparing) if preparing else widest
         assert isinstance(job, JobPlan)
-        listed = {node for node in local.samplers if self._listed.keys() & flow.find_diffusion_loaders(node)}
-        chained = (node for node in local.targets if is_chained(flow.prompt[node]))  # They need the guest's model.
-        required = set(listed or local.samplers).union(chained)
-        while (division := self._divide(job, worker)).refused:
+        listed = {node for node in widest.samplers if self._listed.keys() & flow.find_diffusion_loaders(node)}
+        samplers = listed or widest.samplers
+        chained = {node for node in widest.targets if is_chained(flow.prompt[node])}  # They need the guest's model.
+        required = chained if lacked else chained | samplers
+        while (division := self._divide(job, guest)).refused:
             lost = _spread(job.child_prompt, division.refused)
             blocked = self._block({**lost, **blocked})
-            smaller = self._build(blocked, preparing)
-            if isinstance(smaller, Refusal) or not all(map(smaller.runs, required)):
-                causes = (lost[node] for node in job.child_prompt if node in lost and node in required)
+            smaller = self._build(prompt, blocked, preparing)
+            has_sampler = isinstance(smaller, JobPlan) and not samplers.isdisjoint(smaller.samplers)
+            if isinstance(smaller, Refusal) or not has_sampler or not all(map(smaller.runs, required)):
+                wanted = chained | samplers
+                causes = (lost[node] for node in job.child_prompt if node in lost and node in wanted)
                 return next(causes, next(iter(division.refused.values())))
             job = smaller
         return self._adapt(job, division.inputs)

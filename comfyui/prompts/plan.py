@@ -38,6 +38,9 @@ class WorkerKind(enum.Enum):
     """The node classes that a worker accepts. Each kind accepts those of the later kinds."""
 
     LOCAL = enum.auto()  # A child in ComfyUI's PC.
+    # A consenting guest with ComfyUI's code. It also runs the packs' models before the samplers, and uses its own
+    # copies of the files that cannot travel.
+    EQUIPPED = enum.auto()
     CONSENTING = enum.auto()  # A guest whose owner has allowed all installed nodes.
     CONFINED = enum.auto()  # A guest on a PC that confines native reads.
     UNCONFINED = enum.auto()  # Any other guest.
@@ -60,6 +63,13 @@ class NodeClass:
     may_be_listed: bool = False  # It would be pure if the user listed it.
     local_sockets: tuple[int, ...] = ()  # Only ComfyUI can read the values of these outputs.
     is_pure_for: Callable[[Node], bool] | None = None  # If it is set, is_pure holds only for the nodes that it accepts.
+
+
+class Gaps(NamedTuple):
+    """The nodes that an equipped guest turns out not to run."""
+
+    classes: Mapping[str, str]  # Those that it lacks or has in another version, each with the name of its pack.
+    failures: Mapping[str, str]  # By the result of guests.name_need: a clause on how such a node has failed there.
 
 
 class MissingFile(NamedTuple):
@@ -180,6 +190,8 @@ class Plan:
     is_video: bool = False  # See sizes.has_video.
 
     jobs: Mapping[WorkerKind, JobPlan | Refusal] = dataclasses.field(default_factory=lambda: refuse_jobs(NO_SAMPLER))
+    # By GPU: the job of each equipped guest whose gaps are known. It takes the place of the one in jobs.
+    equipped_jobs: Mapping[str, JobPlan | Refusal] = dataclasses.field(default_factory=dict)
     split: SplitPlan | Refusal = NO_SAMPLER
     # It names the proof that another version of ComfyUI needs, and is empty if there can be none. See version_keys.py.
     version_key: str = ""
@@ -188,12 +200,16 @@ class Plan:
     def is_empty(self) -> bool:
         return not self.digests
 
-    def find_job(self, worker: WorkerKind = WorkerKind.LOCAL) -> JobPlan | None:
+    def read_job(self, worker: WorkerKind, gpu: str = "") -> JobPlan | Refusal:
+        job = self.jobs[worker]
+        return self.equipped_jobs.get(gpu, job) if worker is WorkerKind.EQUIPPED and isinstance(job, JobPlan) else job
+
+    def find_job(self, worker: WorkerKind = WorkerKind.LOCAL, gpu: str = "") -> JobPlan | None:
         """Returns None if that kind of worker is refused. A guest's job has no node that the local one lacks.
 
         A shared prompt gets no job. Its plan has jobs only to forecast the other routes of its workflow.
         """
-        job = self.jobs[worker]
+        job = self.read_job(worker, gpu)
         return job if isinstance(job, JobPlan) and self.mode is not Mode.SHARED else None
 
     def find_split(self) -> SplitPlan | None:

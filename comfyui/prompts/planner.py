@@ -15,7 +15,7 @@ from .dataflow import Catalog, Dataflow
 from .graph import Node, Prompt, ancestors, links
 from .job_planner import Planner
 from .moves import Host, Move
-from .plan import NO_JOB, JobPlan, MissingFile, Mode, Plan, SplitPlan, WorkerKind, find_cluster_node, refuse_jobs
+from .plan import NO_JOB, Gaps, JobPlan, MissingFile, Mode, Plan, SplitPlan, WorkerKind, find_cluster_node, refuse_jobs
 from .refusals import Obstacle, Refusal
 from .sockets import ADDED_MODEL_TYPES, COUNTERS
 from .split import plan_split
@@ -32,11 +32,12 @@ def make_plan(
     catalog: Catalog,
     mode: Mode = Mode.EXPLICIT,
     failing: Container[str] = (),
+    gaps: Mapping[str, Gaps] | None = None,
 ) -> Plan:
     """Returns the plan of a validated prompt. outputs are the ids of the output nodes that it runs.
 
     A prompt that has one of the pack's loaders of diffusion models is always explicit, and has only facts. failing has
-    the classes whose nodes have failed in a child.
+    the classes whose nodes have failed in a child, and gaps those of each equipped guest, by its GPU.
     """
     outputs = list(outputs)
     used = {node: prompt[node] for node in ancestors(prompt, outputs)}
@@ -55,7 +56,7 @@ def make_plan(
     if refusal_of_jobs := _refuse_jobs(flow, host):
         plan = dataclasses.replace(plan, jobs=refuse_jobs(refusal_of_jobs))
     else:
-        plan = _add_jobs(plan, flow, listed, remote, host, failing)
+        plan = _add_jobs(plan, flow, listed, remote, host, failing, gaps or {})
     job = plan.find_job()
     if plan.find_split() or job is None:
         return _add_facts(dataclasses.replace(plan, mode=mode, movable=replaced), flow, _list_loaders(flow, replaced))
@@ -92,12 +93,18 @@ def _refuse_jobs(flow: Dataflow, host: Host) -> Refusal | None:
 
 
 def _add_jobs(
-    plan: Plan, flow: Dataflow, listed: Mapping[str, Move], remote: RemoteFiles, host: Host, failing: Container[str]
+    plan: Plan,
+    flow: Dataflow,
+    listed: Mapping[str, Move],
+    remote: RemoteFiles,
+    host: Host,
+    failing: Container[str],
+    gaps: Mapping[str, Gaps],
 ) -> Plan:
     """Returns a plan with its jobs. If it names files that ComfyUI lacks, only a guest on their PC can have one."""
     named = {node: missing for node, value in flow.prompt.items() if (missing := host.find_missing(value))}
     offered = {file.name for files in named.values() for file in files}
-    jobs = Planner(flow, listed, failing, offered).plan()
+    jobs, equipped_jobs = Planner(flow, listed, failing, offered).plan(gaps)
     loaders = missing_files.find_loaders(flow, named) if named else {}
     local, widest = jobs[WorkerKind.LOCAL], jobs[WorkerKind.CONSENTING]
     if isinstance(local, Refusal):
@@ -121,7 +128,7 @@ def _add_jobs(
     split = plan.find_split()
     if split and split.nodes.isdisjoint(local.samplers):  # The scheduler expects the same samplers on every route.
         jobs = refuse_jobs(local.left_out or Refusal(Obstacle.NO_SAMPLER))
-    return dataclasses.replace(plan, jobs=jobs)
+    return dataclasses.replace(plan, jobs=jobs, equipped_jobs=equipped_jobs)
 
 
 def _add_missing_files(

@@ -40,6 +40,8 @@ class Obstacle(enum.Enum):
     FILE_FORMAT = "{node} loads {file}, which is no safetensors or GGUF file"
     LARGE_PICKLE = "{node} loads {file}, which is a pickle file of over {detail} MiB. Convert it to safetensors"
     WRAPPED_LOADER = "{node} is changed by another node pack"
+    LACKING_PACK = "that PC lacks {node}, or has another version. Install this PC's version of {detail} there"
+    FAILS_ON_GUEST = "an earlier job has ended at {node} on that PC ({detail})"
 
     # These keep a node from a split model.
     OWN_MODEL = "{node} loads a model in ComfyUI"

@@ -81,7 +81,9 @@ def _forget_outdated_failures(state: State, previous: Household) -> None:
     had_guests = {gpu.name for gpu in previous.gpus if gpu.accepts_guests}
     for gpu in state.household.gpus:
         if gpu.accepts_guests and gpu.name not in had_guests:  # Its PC has restarted, perhaps after an update.
-            state.backoffs.clear(Attempt.DIRECT, gpu=gpu.name)
+            if gpu.name in state.proofs.lacking_classes:
+                state.outdate_plans()
+            state.backoffs.clear(Attempt.DIRECT, Attempt.GUEST_NODE, Attempt.EQUIPPED, gpu=gpu.name)
             state.proofs.forget_code(gpu.name)
         if gpu.lost_cause:  # Its identity is incomplete until it is opened again.
             continue

@@ -210,6 +210,14 @@ class GuestVersionRead(Event):
 
 
 @dataclass(frozen=True)
+class GuestClassesRead(Event):
+    """A guest whose owner has allowed all installed nodes is ready."""
+
+    gpu: str
+    lacking: Mapping[str, str]  # See Gaps.classes.
+
+
+@dataclass(frozen=True)
 class ReplacementsRead(Event):
     gpu: str
     replacements: Replacements | None  # It is None if its worker has replaced the same functions as ComfyUI.

@@ -8,6 +8,8 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 
+from ..prompts.plan import Gaps
+
 LIST_FILE = "distorch-lookahead.txt"  # It is in ComfyUI's user directory, and has Permissions.listed.
 # These are the choices of the tab's menu. Any other value is the GPU.key of the chosen GPU.
 AUTOMATIC = "automatic"
@@ -56,3 +58,4 @@ class PlanRules:
     permissions: Permissions
     imports: Imports
     failing_classes: frozenset[str] = frozenset()
+    gaps: Mapping[str, Gaps] = dataclasses.field(default_factory=dict)  # By the GPU of each equipped guest.

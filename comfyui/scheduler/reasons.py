@@ -190,6 +190,8 @@ class Reason(enum.Enum):
     COMFYUI_DECODES = "ComfyUI decodes an image of {gpu} itself, because {cause}"
     COMFYUI_RUNS_INPUT = "ComfyUI runs {name} for the other GPUs from now on, because {cause}"
     COMFYUI_RUNS_NODE = "ComfyUI runs {name} itself from now on, because {cause}"
+    GUEST_LEAVES_NODE = "this PC runs {name} instead of {gpu} from now on, because {cause}"
+    GUEST_LEAVES_PACKS = "this PC prepares more of this workflow for {gpu} from now on, because {cause}"
     CHILD_RESTARTS = "distorch will try {gpu} again soon, because {cause}"
     QUEUE_STAYS = "queued prompts are not sampled ahead: {cause}"
     QUEUE_STAYS_IN_PART = "queued prompts are not sampled ahead whole: {cause}"

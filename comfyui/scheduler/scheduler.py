@@ -40,6 +40,7 @@ HANDLERS: dict[type[events.Event], Callable[[State, Any], None]] = {
     events.GuestUnloaded: ownership.confirm_guests_release,
     events.GuestRefused: child_events.refuse_guests,
     events.GuestVersionRead: checks.note_version,
+    events.GuestClassesRead: checks.note_classes,
     events.ReplacementsRead: checks.note_replacements,
     events.ReferenceMade: checks.keep_reference,
     events.GuestClosed: child_events.note_closed_guest,

@@ -9,7 +9,7 @@ import dataclasses
 import itertools
 from collections.abc import Mapping
 
-from ..prompts.plan import NO_JOB, Cut, JobPlan, Plan, WorkerKind
+from ..prompts.plan import NO_JOB, Cut, Gaps, JobPlan, Plan, WorkerKind
 from . import options
 from .actions import Outbox
 from .events import Revision
@@ -115,7 +115,13 @@ class State:
             permissions=self.settings.permissions,
             imports=dataclasses.replace(self.imports, failed={**self.imports.failed, **crashed}),
             failing_classes=frozenset(cause.summary for cause in self.backoffs.list_causes(Attempt.DATA_NODE).values()),
+            gaps={gpu: Gaps(each, self.list_failed_needs(gpu)) for gpu, each in self.proofs.lacking_classes.items()},
         )
+
+    def list_failed_needs(self, gpu: str) -> dict[str, str]:
+        """Returns Gaps.failures of a GPU's guest."""
+        causes = self.backoffs.list_causes(Attempt.GUEST_NODE).items()
+        return {str(scope.work): cause.summary for scope, cause in causes if scope.gpu == gpu}
 
     def outdate_plans(self, includes_latest: bool = False) -> None:
         """Has the driver plan the queued prompts again. The running prompt keeps its plan."""
@@ -258,10 +264,24 @@ class State:
     def has_worker(self, plan: Plan | None, gpu: str) -> bool:
         return filters.check_child(self, plan, gpu) is None
 
-    def find_job(self, plan: Plan, gpu: str) -> JobPlan | None:
-        """Returns the nodes that a GPU's worker would run, or None if that worker is refused."""
+    def choose_worker(self, plan: Plan, gpu: str, shares_steps: bool = False) -> WorkerKind:
+        """Returns the kind of job that a GPU gets.
+
+        A consenting guest counts as equipped once its classes are known, or if it would otherwise get no job. Proofs of
+        other code cover only a consenting guest's job, and shared steps need ComfyUI's own data.
+        """
         listed = self.household.find(gpu)
-        return plan.find_job(listed.worker_kind if listed else WorkerKind.LOCAL)
+        kind = listed.worker_kind if listed else WorkerKind.LOCAL
+        has_other_code = gpu in self.proofs.versions or gpu in self.proofs.replacements
+        if kind is not WorkerKind.CONSENTING or shares_steps or has_other_code or plan.missing_files:
+            return kind
+        has_job = gpu in plan.equipped_jobs and plan.find_job(WorkerKind.EQUIPPED, gpu) is not None
+        is_preferred = has_job and not self.backoffs.is_suspended(backoffs.identify_equipped(plan, gpu))
+        return WorkerKind.EQUIPPED if is_preferred or plan.find_job(kind) is None else kind
+
+    def find_job(self, plan: Plan, gpu: str, shares_steps: bool = False) -> JobPlan | None:
+        """Returns the nodes that a GPU's worker would run, or None if that worker is refused."""
+        return plan.find_job(self.choose_worker(plan, gpu, shares_steps), gpu)
 
     def cut_job(self, item: Queued, gpu: str, held: Mapping[str, Held]) -> Cut:
         return item.cut(self.find_job(item.plan, gpu) or NO_JOB, held)

@@ -267,7 +267,7 @@ def end(state: State, running: Running, event: events.PromptEnded) -> None:
     _learn_times(state, running, event)
     route_learning.learn(state, running, event)
     if not event.is_success:
-        inputs.forget_failing_classes(state, set(plan.digests.values()))
+        inputs.forget_failing_classes(state, plan)
     if running.job is not None:
         jobs.drop(state, running.job, "its prompt has ended")
         if event.fallback_reason and not event.has_hits:  # A loader may fail only in ComfyUI.

@@ -41,7 +41,7 @@ class Result(TypedDict):
     outputs: list[list[Any] | None]  # It has None for each output that holds objects.
     shown: Shown
     is_repeated: bool  # ComfyUI runs the node too, for those objects. Otherwise it has proxies for them.
-    files: Stamps  # Those that the node and its ancestors have read. A guest has only those of pack_files.
+    files: Stamps  # Those that the node and its ancestors have read. A guest has the fingerprints of pack_files.
     variables: Usage
     generators_before: Generators  # Those from which it has drawn without seeding them.
     generators_after: Generators  # Those that it has used.

@@ -29,14 +29,14 @@ if TYPE_CHECKING:
 # The following functions state which workflows each backend accepts.
 
 
-def _check_job(plan: Plan, gpu: GPU) -> Clause | None:
+def _check_job(state: State, plan: Plan, gpu: GPU) -> Clause | None:
     if plan.mode is Mode.SHARED:
         return Reason.ALL_SHARE_IMAGES()
     pc = gpu.node if gpu.accepts_guests else ""
     for file in plan.missing_files:
         if pc not in file.pcs:
             return Reason.REMOTE_FILE(name=file.name, pcs=" and ".join(file.pcs))
-    job = plan.jobs[gpu.worker_kind]
+    job = plan.read_job(state.choose_worker(plan, gpu.name), gpu.name)
     return Reason.REFUSED(refusal=job) if isinstance(job, Refusal) else None
 
 
@@ -114,7 +114,7 @@ def _check_capability(state: State, plan: Plan | None, gpu: str) -> Clause | Non
         return Reason.SAMPLING_AHEAD_OFF()
     if not state.settings.allows_direct_jobs:
         return Reason.DIRECT_JOBS_OFF()
-    if plan is not None and (rejection := _check_job(plan, listed)):
+    if plan is not None and (rejection := _check_job(state, plan, listed)):
         return rejection
     failure = state.explain_direct_backoff(plan, gpu)
     return Reason.FAILED_DIRECT_JOBS(failure=failure) if failure else None
@@ -165,7 +165,7 @@ def check_partner(state: State, plan: Plan, gpu: str) -> Clause | None:
         return Reason.REMOTE_FILE(name=name, pcs=" and ".join(pcs))
     if gpu in state.proofs.versions:  # That key covers ComfyUI's version.
         return Reason.OTHER_VERSION()
-    job = state.find_job(plan, gpu)
+    job = state.find_job(plan, gpu, shares_steps=True)
     return Reason.NEEDS_NODE_OUTPUTS() if job is None or job.has_unknown_work else None
 
 

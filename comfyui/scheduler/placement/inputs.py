@@ -5,8 +5,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Container
-
+from ...prompts import guests
+from ...prompts.plan import Plan
 from ..queued import Queued
 from ..reasons import Reason
 from ..retries.backoffs import Attempt
@@ -35,10 +35,11 @@ def list_needed_soon(state: State) -> list[Queued]:
     return [item for item, missing in lacking if missing and not item.list_impossible_inputs(missing, known)]
 
 
-def forget_failing_classes(state: State, digests: Container[object]) -> None:
-    """Lets the children run the classes of some failed nodes again, because ComfyUI may fail on those nodes too."""
-    for scope in state.backoffs.list_causes(Attempt.DATA_NODE):
-        if scope.work in digests:
+def forget_failing_classes(state: State, plan: Plan) -> None:
+    """Lets the workers run the classes of a plan's failed nodes again, because ComfyUI may fail on those nodes too."""
+    works = {*plan.digests.values(), *map(guests.name_need, plan.prompt.values())}
+    for scope in (*state.backoffs.list_causes(Attempt.DATA_NODE), *state.backoffs.list_causes(Attempt.GUEST_NODE)):
+        if scope.work in works:
             state.backoffs.forget(scope)
             state.outdate_plans()
 

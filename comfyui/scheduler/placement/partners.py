@@ -132,7 +132,7 @@ def _start_job(state: State, running: Running, sampler: str, partner: Partner) -
             ownership.update(state)
             state.outbox.tick_soon()
     elif child.is_idle:
-        planned = state.find_job(running.item.plan, gpu) or NO_JOB
+        planned = state.find_job(running.item.plan, gpu, shares_steps=True) or NO_JOB
         held = list_held(running.item.plan, planned, state.held)
         cut = _cut(planned, sampler, held) if planned.runs(sampler) else None
         if cut is None or cut.missing:

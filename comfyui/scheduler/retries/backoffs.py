@@ -38,6 +38,8 @@ class Attempt(enum.Enum):
     EQUAL_INPUTS = enum.auto()  # ComfyUI expects a node to have the input tensors that it had in its job.
     SPEEDUP = enum.auto()  # A workflow leaves ComfyUI although that has made it slower.
     DATA_NODE = enum.auto()  # A child runs a data node or a pack's node. The cause is the name of its class.
+    GUEST_NODE = enum.auto()  # An equipped guest runs a pack's node. The work is from guests.name_need.
+    EQUIPPED = enum.auto()  # A guest gets more nodes of a workflow than a consenting one does.
 
 
 class Policy(NamedTuple):
@@ -68,6 +70,8 @@ POLICIES = {
     Attempt.EQUAL_INPUTS: Policy(2, 2),
     Attempt.SPEEDUP: Policy(3, 3),
     Attempt.DATA_NODE: Policy(1, 1),
+    Attempt.GUEST_NODE: Policy(1, 1),
+    Attempt.EQUIPPED: Policy(1, 1, HOUR, DAY),
 }
 # These causes may pass by themselves, so their stages override POLICIES.
 TRANSIENT_POLICIES = {
@@ -115,6 +119,10 @@ def identify_prediction(plan: Plan) -> Scope:
 def identify_direct(plan: Plan | None, gpu: str) -> Scope:
     """None stands for all plans."""
     return Scope(Attempt.DIRECT, gpu, plan.structure if plan else "")
+
+
+def identify_equipped(plan: Plan, gpu: str) -> Scope:
+    return Scope(Attempt.EQUIPPED, gpu, plan.structure)
 
 
 class Backoff(NamedTuple):

@@ -10,6 +10,7 @@ start.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from ...prompts import graph
@@ -81,6 +82,7 @@ class Proofs:
         self.ended_checks = 0  # The number of repeats so far. It outdates a reading of those GPUs.
         self.versions: dict[str, GuestVersion] = {}  # By GPU: those of the guests with other sources of ComfyUI.
         self.replacements: dict[str, Replacements] = {}  # By GPU.
+        self.lacking_classes: dict[str, Mapping[str, str]] = {}  # By the GPU of a consenting guest. See Gaps.classes.
         # By GPU: results of Replacements.name_proof. They are not stored, because no digest covers a pack's sources.
         self.passed: dict[str, set[str]] = {}
         self._proven: set[object] = set()
@@ -115,3 +117,4 @@ class Proofs:
         """The next job reports the code of that GPU's worker again."""
         self.versions.pop(gpu, None)
         self.replacements.pop(gpu, None)
+        self.lacking_classes.pop(gpu, None)

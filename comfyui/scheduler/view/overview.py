@@ -92,7 +92,7 @@ def _describe_gpu(state: State, gpu: GPU) -> dict[str, Any]:
         "engine_text": engine_text,
         "worker_obstacle": health.write_sentence(cause, state) if cause else "",
         "has_tested_agent": health.has_tested_agent(state, gpu),
-        "can_retry": bool(state.explain_direct_backoff(plan, gpu.name)),
+        "can_retry": bool(state.explain_direct_backoff(plan, gpu.name) or state.list_failed_needs(gpu.name)),
     }
 
 

@@ -73,6 +73,12 @@ def note_version(state: State, event: events.GuestVersionRead) -> None:
         _withdraw_unproven(state, event.gpu, "its guest has another version of ComfyUI")
 
 
+def note_classes(state: State, event: events.GuestClassesRead) -> None:
+    if state.proofs.lacking_classes.get(event.gpu) != event.lacking:
+        state.proofs.lacking_classes[event.gpu] = event.lacking
+        state.outdate_plans(includes_latest=True)
+
+
 def note_replacements(state: State, event: events.ReplacementsRead) -> None:
     if event.replacements is None:
         state.proofs.replacements.pop(event.gpu, None)

@@ -101,7 +101,7 @@ class Job:
     @property
     def own_plan(self) -> JobPlan:
         """The plan from which its cut was made."""
-        return self.plan.find_job(self.worker_kind) or NO_JOB
+        return self.plan.find_job(self.worker_kind, self.gpu) or NO_JOB
 
     @property
     def needs_process(self) -> bool:

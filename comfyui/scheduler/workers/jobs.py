@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ...prompts import graph
+from ...prompts import graph, guests
 from ...prompts.plan import Cut, Plan, WorkerKind
 from ...sentences import capitalise
 from ..actions import DiscardJob, PrepareJob, Topic
@@ -28,7 +28,7 @@ def create(state: State, item: Queued, cut: Cut, gpu: str, purpose: Purpose, rea
     job.is_guest = gpu in state.pool.guest_gpus
     job.has_equal_gpu = chosen is not None and chosen.rounds_like_own
     job.device = chosen.device if chosen else ""
-    job.worker_kind = chosen.worker_kind if chosen else WorkerKind.LOCAL
+    job.worker_kind = state.choose_worker(item.plan, gpu, shares_steps=purpose is Purpose.ROWS)
     if purpose.is_for_prompt and state.own_models.compare(Loaded.of(item.plan)) is Change.FILES:
         job.is_only_user = purpose.is_awaited or state.find_pin(item).pin is not None
     return job
@@ -122,19 +122,43 @@ def fail_direct(state: State, job: Job, reason: str, stage: str = "") -> None:
 
     The failure's stage decides whether the next such job goes to a new child, or waits for a backoff.
     """
-    count_direct_failure(state, None if job.is_built_in else job.plan, job.gpu, reason, stage)
+    is_reduced = _reduce_equipped_job(state, job, reason, stage)
+    if not is_reduced:
+        count_direct_failure(state, None if job.is_built_in else job.plan, job.gpu, reason, stage)
     if job.failure is not None:
         state.failures.keep(state.now, job.gpu, job.failure)
     if job.phase is Phase.FINISHED_IN_PART:
         state.switch.forget_gpu(job.plan, job.gpu)
     else:
         withdraw(state, job, reason)
+    if is_reduced and stage != failures.PREPARE:  # Its packs may remember a file, or its absence.
+        restart_child(state, job, "a pack's node has failed in it")
+
+
+def _reduce_equipped_job(state: State, job: Job, reason: str, stage: str) -> bool:
+    """Gives an equipped guest's later jobs fewer nodes. Returns False if that would not avoid the failure."""
+    if job.worker_kind is not WorkerKind.EQUIPPED or stage not in (*failures.WORKFLOW_STAGES, failures.ADOPTION):
+        return False
+    planned, node = job.own_plan, job.failed_node
+    is_packs = planned.runs(node) and not planned.classes[node].is_builtin and not job.has_failed_here
+    if is_packs and planned.samplers != {node} and job.gpu in job.plan.equipped_jobs:
+        value = planned.child_prompt[node]
+        state.backoffs.count(Scope(Attempt.GUEST_NODE, job.gpu, guests.name_need(value)), reason)
+        state.outdate_plans(includes_latest=True)
+        state.notes.report(Reason.GUEST_LEAVES_NODE(name=value["class_type"], gpu=job.gpu, cause=reason))
+        return True
+    if job.plan.find_job(WorkerKind.CONSENTING) in (None, planned):
+        return False
+    state.backoffs.count(backoffs.identify_equipped(job.plan, job.gpu), reason)
+    state.notes.report(Reason.GUEST_LEAVES_PACKS(gpu=job.gpu, cause=reason))
+    return True
 
 
 def distrust_guest(state: State, job: Job, reason: str) -> None:
     """Keeps a workflow from a guest whose nodes have other keys. That PC may be the cause."""
     for other in list(state.jobs.values()):
-        if other.is_guest and other.gpu == job.gpu and other.plan.structure == job.plan.structure:
+        is_kept = state.jobs.get(other.plan.key) is other  # A restart of the guest drops its running job.
+        if is_kept and other.is_guest and other.gpu == job.gpu and other.plan.structure == job.plan.structure:
             fail_direct(state, other, f"of {reason}", failures.ADOPTION)
 
 

@@ -13,6 +13,7 @@ import os
 import pathlib
 import queue
 import random
+import shutil
 import sys
 import tempfile
 import threading
@@ -29,9 +30,10 @@ from prompts import node, plan_of, sampler, unchanged
 
 from comfyui.lookahead.child import program
 from comfyui.prompts import graph
+from comfyui.node_outputs.outputs import pack_files
 from comfyui.prompts.plan import INPUT_NODE, WorkerKind
 from comfyui.scheduler.retries import failures
-from comfyui.workers.child import guest_gate, guest_setup
+from comfyui.workers.child import guest_gate, guest_models, guest_setup
 from comfyui.workers.planning import catalog, guest_schemas, sources
 from comfyui.workers.processes import conversions, guest_link, guest_requests
 from comfyui.workers.protocol import channel, guest, messages
@@ -307,8 +309,10 @@ class Gate(unittest.TestCase):
         def answer(_):
             self.gate.receive_control({"type": "paths", "paths": self.paths})
 
+        torch.load = torch.serialization.load
         self.job_thread = mock.Mock(is_confined=follows_rule, run=lambda function: function())
-        self.gate = guest_gate.Gate(answer, self.job_thread, allows_all_nodes)
+        own = guest_models.OwnModels(pack_files.UsedFiles([], True), {"bbox": [str(self.copies / "other")]})
+        self.gate = guest_gate.Gate(answer, self.job_thread, own if allows_all_nodes else None)
 
     def admit(self, payloads=(), **changes):
         return self.gate.admit({**JOB, **changes}, frozenset(), dict(payloads))
@@ -481,6 +485,33 @@ class Gate(unittest.TestCase):
             torch.testing.assert_close(torch.load(file), content, rtol=0, atol=0)
             self.assertEqual(file.read(), b"")
 
+    def test_a_consenting_guest_uses_its_own_copy_of_a_packs_file(self):
+        content = {"a": pathlib.PurePosixPath()}
+        torch.save(content, sent := self.write("face.pt"))
+        pathlib.Path(onnx := self.write("pose.onnx")).write_bytes(b"graph")
+        sender = conversions.Conversions()
+        for path in (onnx, sent):
+            name = os.path.basename(path)
+            ((digest, data),) = sender.convert([path], of_packs=[path]).values()
+            self.assertEqual(data, b"")
+            self.assertRaises(guest.Refused, sender.convert, [path])
+            prompt = {"detector": node("UNETLoader", unet_name=name, weight_dtype="default")}
+            job = {"prompt": {**JOB["prompt"], **prompt}}
+            job["files"] = {name: {**FILE, "digest": digest, "folders": ["bbox"]}}
+            own = shutil.copy(path, self.copies / "other")
+            self.open_gate(follows_rule=True)
+            self.assertRaisesRegex(guest.Refused, f"it lacks {name}", self.admit, **job)
+            self.open_gate(follows_rule=True, allows_all_nodes=True)
+            pathlib.Path(own).write_bytes(b"other weights")
+            with self.assertRaisesRegex(guest.Refused, "Copy it to the model folder bbox there") as raised:
+                self.admit(**job)
+            self.assertEqual(raised.exception.node, "detector")
+            shutil.copy(path, own)
+            self.admit(**job)
+            self.assertEqual(folder_paths.get_full_path("bbox", name), str(own))
+        self.assertEqual(torch.load(own, weights_only=False), content)
+        self.assertRaisesRegex(guest.Refused, "pickle", torch.load, sent, weights_only=False)
+
     def test_the_sender_names_a_pickle_that_it_cannot_convert(self):
         torch.save({"a": pathlib.PurePosixPath()}, path := self.write("objects.pt"))
         convert = conversions.Conversions().convert
@@ -600,7 +631,7 @@ class Code(unittest.TestCase):
         reports = {name: sorted(report) for name, report in guest.REPORTS.items()}
         form = graph.digest([fields, reports, guest.PRECISION_FLAGS, guest.FAST_FEATURES])[:12]
         advice = "raise PROTOCOL_VERSION unless released packs of this version can follow, and record the new form"
-        self.assertEqual((guest.PROTOCOL_VERSION, form), (8, "d95e0523097e"), advice)
+        self.assertEqual((guest.PROTOCOL_VERSION, form), (9, "d95e0523097e"), advice)
 
     def test_a_guest_that_follows_no_rule_gets_only_listed_classes(self):
         fields = {"comfyui": "a", "version": "0.33", "distorch": "b", "classes": {"KSampler": ""}}

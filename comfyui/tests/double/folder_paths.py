@@ -7,6 +7,7 @@ import functools
 import os
 
 base_path = os.path.dirname(os.path.abspath(__file__))
+models_dir = os.path.join(base_path, "models")
 folder_names_and_paths = {}  # main.py fills this and the next
 directories = {}
 

@@ -10,7 +10,7 @@ import prompts
 from prompts import node, pure, sampler, unchanged
 
 from comfyui.prompts import graph, planner
-from comfyui.prompts.plan import INPUT_NODE, Mode, NodeClass, WorkerKind
+from comfyui.prompts.plan import INPUT_NODE, Gaps, Mode, NodeClass, WorkerKind
 from comfyui.prompts.refusals import NO_SAMPLER, Obstacle, Refusal
 
 CLASSES = {
@@ -372,6 +372,58 @@ class Guests(unittest.TestCase):
         upscale = ending_with("ImageUpscaleWithModel", upscale_model=["upscaler", 0], image=["resized", 0])
         found = plan_all(**upscale, resized=node("ImageScale", image=DECODED))
         self.assertEqual(found.find_job(GUEST).adoptable - found.find_job().adoptable, {"resized"})
+
+
+class EquippedGuests(unittest.TestCase):
+    def plan(self, classes=(), failures=(), **changes):
+        gaps = {"attic": Gaps(dict.fromkeys(classes, "the node pack poses"), dict.fromkeys(failures, "no file"))}
+        plan = planner.make_plan(*complete(changes), CATALOG, Mode.OTHER_PCS, gaps=gaps)
+        return plan.read_job(WorkerKind.EQUIPPED, "attic")
+
+    def test_it_runs_a_packs_preprocessor_and_gets_only_the_users_image(self):
+        changes = starting_with("AllowedDetailer", image=["resized", 0], detector="yolox.onnx")
+        job = self.plan(**changes, resized=node("AllowedDetailer", image=IMAGE, width=8, height=8))
+        self.assertEqual((job.guest_inputs, job.adoptable), ({"resized"}, {"first", *PLAIN_TARGETS}))
+        job = plan_all(**starting_with("AllowedDetailer", image=IMAGE)).find_job(WorkerKind.CONSENTING)
+        self.assertEqual(job.guest_inputs, {"first"})
+
+    def test_this_pc_prepares_the_data_of_a_node_that_it_lacks(self):
+        changes = starting_with("AllowedDetailer", image=IMAGE, detector="yolox.onnx")
+        for gaps in ({"classes": ["AllowedDetailer"]}, {"failures": ["AllowedDetailer yolox.onnx"]}):
+            job = self.plan(**gaps, **changes)
+            self.assertEqual((job.guest_inputs, job.adoptable), ({"first"}, PLAIN_TARGETS))
+        self.assertIn("first", self.plan(failures=["AllowedDetailer other.onnx"], **changes).adoptable)
+
+    def test_a_lacking_node_keeps_its_loader_and_the_receivers_of_its_objects_here(self):
+        changes = starting_with("AllowedDetailer", image=IMAGE, model=["own", 0])
+        job = self.plan(["AllowedDetailer"], **changes, own=node("AllowedLoader", model="depth"))
+        self.assertEqual(job.guest_inputs, {"first"})
+        changes = starting_with("AllowedDetailer", image=IMAGE, pose=["pose", 0])
+        job = self.plan(["AllowedPose"], **changes, pose=node("AllowedPose", image=IMAGE))
+        self.assertEqual(job.guest_inputs, {"first"})
+
+    def test_a_node_before_one_that_no_guest_runs_stays_here(self):
+        changes = starting_with("Filter", image=["depth", 0])
+        self.assertEqual(self.plan(**changes, depth=node("AllowedDetailer", image=IMAGE)).guest_inputs, {"first"})
+
+    def test_its_job_ends_before_a_detailer_whose_file_it_lacks(self):
+        changes = ending_with("AllowedDetailer", image=DECODED, model=MODEL, detector="face.pt")
+        self.assertEqual(self.plan(**changes).samplers, {"sampler", "last"})
+        job = self.plan(failures=["AllowedDetailer face.pt"], **changes)
+        self.assertEqual((set(job.targets), job.left_out.obstacle), (PLAIN_TARGETS, Obstacle.FAILS_ON_GUEST))
+
+    def test_it_is_refused_if_it_lacks_its_only_sampler(self):
+        refusal = self.plan(["KSampler"])
+        self.assertIn("lacks node sampler (KSampler), or has another version. Install this PC's", str(refusal))
+
+    def test_a_guests_job_passes_by_a_node_that_saves(self):
+        saving = {"kept": node("SaveImage", images=DECODED), "again": node("SaveImage", images=["kept", 0])}
+        encode = node("VAEEncode", pixels=["again", 0], vae=VAE)
+        plan = plan_all(**saving, encode=encode, **ending_with("KSampler", model=MODEL, latent_image=["encode", 0]))
+        job = plan.find_job(GUEST)
+        self.assertEqual((job.samplers, job.runs("kept")), ({"sampler", "last"}, False))
+        self.assertEqual(job.child_prompt["encode"]["inputs"]["pixels"], DECODED)
+        self.assertTrue(plan.find_job().runs("kept"))
 
 
 class Refusals(unittest.TestCase):

@@ -7,6 +7,7 @@ That PC's device draws other noise than this one's, and its CPU's noise differs 
 """
 
 import contextlib
+import fractions
 import json
 import os
 import pathlib
@@ -277,6 +278,46 @@ class GuestWithAllNodes(GuestScene):
     def test_a_guest_runs_a_node_whose_class_lists_a_folder(self):
         prompt = make_guest_prompt(sampler=make_sampler("ListingSampler", model=["lora", 0]))
         self.assertTrue(self.serve(prompt), self.read_engine())
+
+
+class GuestWithOwnModels(GuestScene):
+    PACKS = (pathlib.Path(__file__).parent / "packs" / "preprocessors",)
+
+    @classmethod
+    def setUpClass(cls):
+        cls.enterClassContext(mock.patch.dict(os.environ, DISTORCH_AGENT_DIRECT_JOBS_ALL_NODES="true"))
+        super().setUpClass()
+        ckpts = cls.rig.root / "custom_nodes" / "preprocessors" / "ckpts"
+        for path in (ckpts / "common.pth", ckpts / "rare.pth", cls.rig.models / "upscale_models" / "face.pt"):
+            path.parent.mkdir(exist_ok=True)
+            torch.save({"shift": fractions.Fraction(2)}, path)
+
+    def make_prompt(self, version):
+        depth = node("Depth", samples=["latent", 0], version=version)
+        sampler = make_sampler(model=["lora", 0], latent_image=["depth", 0], denoise=0.5)
+        return make_guest_prompt(depth=depth, sampler=sampler)
+
+    def run_chosen(self, prompt):
+        result = self.comfyui.run(prompt, distorch_run_on=OTHER_PC)
+        self.assertLess(measure_error(result.values, self.rig.alone.run(prompt).values), MAX_ROUNDING)
+        return result
+
+    def test_a_guest_runs_a_preprocessor_and_a_detector_with_its_own_files(self):
+        prompt = self.make_prompt("common")
+        prompt["kept"] = node("SaveLatent", samples=["sampler", 0], filename_prefix="kept")
+        prompt["detect"] = node("Detect", samples=["kept", 0], model_name="face.pt")
+        prompt["save"] = node("SaveLatent", samples=["detect", 0], filename_prefix="image")
+        result = self.run_chosen(prompt)
+        computed_here = result.select("depth") + result.select("detect")
+        self.assertEqual((result.local_steps, computed_here), (0, []), self.comfyui.read_log())
+        self.assertEqual(len(list(self.comfyui.output.glob("kept*"))), 1)
+
+    def test_a_guest_that_lacks_a_preprocessors_model_still_samples(self):
+        self.addCleanup(self.comfyui.request, "/distorch/retry", {})
+        self.run_chosen(self.make_prompt("rare"))
+        cause = "needs preprocessors/ckpts/attic/rare.pth, which that PC lacks. Copy it there"
+        self.comfyui.wait_until("the log names the file", lambda: cause in self.comfyui.read_log())
+        self.assertEqual(self.run_chosen(self.make_prompt("rare")).local_steps, 0, self.comfyui.read_log())
 
 
 class GuestWithUnverifiedReads(GuestScene):

@@ -12,6 +12,9 @@ A workflow *gains* if all its samplers run in the job of a second run, which has
 also has new texts, images, videos and sounds. A public workflow is *whole* if ComfyUI runs none of its costly nodes.
 costly_nodes.ini defines those nodes, so that the planner does not judge its own guess.
 
+Some models cannot travel: ONNX files, pickles with objects, and files that a pack finds by itself. The PC
+packs-and-consent is assumed to have those, and packs-without-files is assumed to have none.
+
 It prints a line for each workflow that misses either, with the kind of PC and the reason. The shares follow.
 """
 
@@ -19,6 +22,7 @@ import asyncio
 import configparser
 import copy
 import dataclasses
+import functools
 import importlib
 import json
 import pathlib
@@ -54,11 +58,14 @@ class PC(NamedTuple):
     name: str
     worker: str  # The name of a WorkerKind.
     has_packs: bool = True  # It has the sender's node packs.
+    has_files: bool = True  # It has its own copy of each model that cannot travel.
 
 
 PCS = (
     PC("same-pc", "LOCAL"),
-    PC("packs-and-consent", "CONSENTING"),
+    PC("packs-and-consent", "EQUIPPED"),
+    PC("packs-without-files", "EQUIPPED", has_files=False),
+    PC("packs-and-other-version", "CONSENTING"),
     PC("without-packs", "CONFINED", has_packs=False),
     PC("windows-without-consent", "UNCONFINED"),
 )
@@ -75,7 +82,7 @@ def import_planner(checkout):
     importlib.import_module("pack.cluster.endpoint.state").remote_files = remote_files.RemoteFiles()
     offered_files = importlib.import_module("pack.cluster.endpoint.offered_files")
     importlib.import_module("pack.cluster.endpoint.state").offered_files = offered_files.OfferedFiles()
-    names = ("workers.planning.catalog", "workers.planning.files", "prompts.graph", "prompts.planner")
+    names = ("workers.planning.catalog", "workers.planning.files", "prompts.graph", "prompts.guests", "prompts.planner")
     return nodes.NODE_CLASS_MAPPINGS, *(importlib.import_module(f"pack.{name}") for name in names)
 
 
@@ -128,16 +135,31 @@ def read_workflow(workflow, pc):
     return found, known
 
 
-def make_plan(prompt, outputs, known):
-    """A node that calls a web service has failed in a worker before."""
-    return planner.make_plan(prompt, outputs, known, planner.Mode.OTHER_PCS, failing=set(LABELS["services"]))
+def make_plan(prompt, outputs, known, pc):
+    """A node that calls a web service has failed in a worker before. So has one whose file a PC lacks."""
+    make = functools.partial(planner.make_plan, prompt, outputs, known, planner.Mode.OTHER_PCS, set(LABELS["services"]))
+    plan = make()
+    if pc.has_files or not (job := plan.find_job()):
+        return plan
+    lacking = (job.child_prompt[node] for node in job.child_prompt if needs_own_file(plan, job, node))
+    return make({pc.name: planner.Gaps({}, dict.fromkeys(map(guests.name_need, lacking), "it lacks a model"))})
+
+
+def needs_own_file(plan, job, node):
+    """Returns whether a pack's node names a pickle or an ONNX file, or has a model without naming a file."""
+    if not job.runs(node) or job.classes[node].is_builtin:
+        return False
+    value = job.child_prompt[node]
+    named = [text for text in value["inputs"].values() if isinstance(text, str) and files.MODEL_FILE.fullmatch(text)]
+    has_model = node in job.users_loaders or has_label(value, "other") and not plan.takes_model(node)
+    return any(name.endswith((*PICKLE_ENDINGS, ".onnx")) for name in named) or has_model and not named
 
 
 def choose_job(plan, pc):
     """Returns the plan of a PC's job or None, and why it gets none or ""."""
     worker = planner.WorkerKind[pc.worker]
-    job = plan.find_job(worker)
-    return job, "" if job else str(plan.jobs[worker])
+    job = plan.find_job(worker, pc.name)
+    return job, "" if job else str(plan.read_job(worker, pc.name))
 
 
 def reads_input(node, known):
@@ -155,8 +177,8 @@ def find_obstacle(workflow, pc):
     for node in prompt.values():
         if HAS_NEW_INPUTS and reads_input(node, known):
             node["inputs"]["changed"] = True
-    first = make_plan(found.prompt, found.outputs, known)
-    second = make_plan(prompt, found.outputs, known)
+    first = make_plan(found.prompt, found.outputs, known, pc)
+    second = make_plan(prompt, found.outputs, known, pc)
     job, refusal = choose_job(second, pc)
     if refusal:
         return refusal
@@ -173,9 +195,12 @@ def find_obstacle(workflow, pc):
 
 
 def list_pickles(prompt, job, pc):
-    """Yields a clause for each pack's node that loads a pickle on a guest. Only plain data can be converted."""
+    """Yields a clause for each pack's node that loads a pickle on a guest. Only plain data can be converted.
+
+    An equipped guest with the files uses its own copy.
+    """
     on_worker = graph.ancestors(job.child_prompt, job.targets, job.guest_inputs.__contains__)
-    for node in on_worker if pc.worker != "LOCAL" else ():
+    for node in on_worker if pc.worker != "LOCAL" and not (pc.worker == "EQUIPPED" and pc.has_files) else ():
         is_packs = node not in job.guest_inputs and not job.classes[node].is_builtin
         if is_packs and any(str(value).endswith(PICKLE_ENDINGS) for value in prompt[node]["inputs"].values()):
             yield f"{graph.describe_node(prompt, node)} loads a pickle, which may hold more than plain data"
@@ -271,7 +296,7 @@ def count_workflows(workflows, pc, are_templates):
     for name, weight, workflow in workflows:
         found, known = read_workflow(workflow, pc)
         start = time.thread_time()
-        plan = make_plan(found.prompt, found.outputs, known)
+        plan = make_plan(found.prompt, found.outputs, known, pc)
         milliseconds.append(1000 * (time.thread_time() - start))
         medium = "templates" if are_templates else name_medium(found)
         causes = {"gain": find_obstacle(workflow, pc)}
@@ -304,7 +329,7 @@ if __name__ == "__main__":
     checkout, object_info, folder = sys.argv[1:4]
     HAS_NEW_INPUTS = sys.argv[4:] == ["--new-inputs"]
     OBJECT_INFO = json.loads(pathlib.Path(object_info).read_text(encoding="utf-8"))
-    CLASSES, catalog, files, graph, planner = import_planner(checkout)
+    CLASSES, catalog, files, graph, guests, planner = import_planner(checkout)
     OWN_CLASSES = set(CLASSES)
     workflows = list_workflows(pathlib.Path(folder))
     are_templates = pathlib.Path(folder, TEMPLATES_PACKAGE).exists()

@@ -5,12 +5,13 @@
 
 import dataclasses
 
-from prompts import node
+from prompts import node, sampler
 from scripted import SWITCH_ON, Script, make_gpu
 
 from comfyui.scheduler import events
 from comfyui.scheduler.gpus import Household
 from comfyui.scheduler.retries.failures import Failure
+from comfyui.scheduler.retries.proofs import GuestVersion
 from scheduler.test_direct_only import NAME, SECOND
 
 LOADER = {"unet_name": "large.safetensors", "weight_dtype": "default"}
@@ -22,6 +23,7 @@ GENERATED_TEXT = {
     "words": node("TextGenerate", clip=["clip", 0]),
     "text": node("CLIPTextEncode", clip=["clip", 0], text=["words", 0]),
 }
+PREPROCESSED = {"image": node("LoadImage"), "depth": node("AllowedDetailer", image=["image", 0])}
 
 
 class OutputJobs(Script):
@@ -55,14 +57,44 @@ class OutputJobs(Script):
         kinds = {(job.gpu, job.is_guest, job.own_plan.runs("detailer")) for job in jobs}
         self.assertEqual(kinds, {("cellar", True, True)})
 
-    def test_a_pickle_after_the_sampler_sends_no_guest_that_node(self):
+    def test_a_pickle_after_the_sampler_sends_no_guest_with_another_version_that_node(self):
         self.household = Household((make_gpu("attic", allows_all_nodes=True),))
+        self.tick()
+        self.report(events.GuestVersionRead("attic", GuestVersion("0.1", frozenset(), frozenset())))
         detailer = node("AllowedDetailer", model=["model", 0], image=["decode", 0], detector="face.pt")
         jobs = self.run_queue(**{**DETAILER, "detailer": detailer, "model": node("UNETLoader", **LOADER)})
         self.assertEqual(jobs, [])
         self.assertIn(
             "loads face.pt, which is no safetensors", self.state.explain_no_worker(self.state.latest.plan, "attic")
         )
+
+    def run_equipped(self, lacking=()):
+        self.household = Household((make_gpu("attic", allows_all_nodes=True),))
+        self.tick()
+        self.report(events.GuestClassesRead("attic", dict.fromkeys(lacking, "the node pack poses")))
+        first, *rest = (self.prompt(n, **PREPROCESSED, sampler=sampler(image=["depth", 0], seed=n)) for n in range(7))
+        self.enqueue(rest)
+        self.begin(first)
+        return self.await_jobs()[-1]
+
+    def test_a_guest_gets_only_the_preprocessors_that_it_has(self):
+        self.assertEqual(self.run_equipped(["AllowedDetailer"]).own_plan.guest_inputs, {"depth"})
+
+    def test_a_preprocessor_that_fails_on_a_guest_runs_here_until_try_again(self):
+        job = self.run_equipped()
+        self.assertIn("depth", job.own_plan.adoptable)
+        self.assertEqual(self.state.find_job(job.plan, "attic", shares_steps=True).guest_inputs, {"depth"})
+        failure = Failure("node", "node depth (AllowedDetailer) needs depth.pth, which that PC lacks", "")
+        self.report(events.JobEnded(job.id, failure, "depth"))
+        self.assertIn(failure.summary, self.read_tab()["note"])
+        self.assertEqual(self.await_jobs()[-1].own_plan.guest_inputs, {"depth"})
+        self.report(events.RetryRequested())
+        self.assertEqual(self.state.plan_rules.gaps["attic"].failures, {})
+
+    def test_a_guest_that_refuses_an_equipped_job_gets_the_smaller_one_at_once(self):
+        job = self.run_equipped()
+        self.report(events.JobEnded(job.id, Failure("prepare", "a job has more than 2 GiB of inputs", "")))
+        self.assertEqual(self.await_jobs()[-1].own_plan.guest_inputs, {"depth"})
 
     def test_an_unlisted_node_gets_only_a_confined_guest(self):
         self.household = Household((make_gpu("attic"), make_gpu("cellar", confines_guests=True)))

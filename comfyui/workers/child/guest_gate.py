@@ -25,6 +25,7 @@ from ..hardware import memory
 from ..planning import catalog, files
 from ..protocol import guest, messages
 from ..protocol.guest import Refused
+from .guest_models import OwnModels
 from .guest_paths import Paths
 from .guest_pickles import Pickles
 
@@ -40,9 +41,11 @@ class Gate:
     """Only one thread at a time may use it, except for receive_control."""
 
     def __init__(
-        self, send_control: Callable[[Mapping[str, Any]], None], job_thread: JobThread, allows_all_nodes: bool
+        self, send_control: Callable[[Mapping[str, Any]], None], job_thread: JobThread, own_models: OwnModels | None
     ) -> None:
-        self.allows_all_nodes = allows_all_nodes
+        """own_models is set if this PC's owner has allowed all installed nodes."""
+        allows_all_nodes = self.allows_all_nodes = own_models is not None
+        self._own_models = own_models
         self._job_thread = job_thread
         self._classes = guest.read_node_classes() | catalog.list_guest_classes(self.follows_rule, allows_all_nodes)
         self._send_control = send_control
@@ -59,7 +62,7 @@ class Gate:
         folder_paths.get_full_path = lambda folder_name, filename: self._list_folder(folder_name).get(filename)
         folder_paths.get_filename_list = lambda folder_name: sorted(self._list_folder(folder_name))
         self._named_paths = Paths()
-        self._pickles = Pickles()
+        self._pickles = Pickles(own_models.used if own_models else None)
         torch.load = self._pickles.load
 
     @property
@@ -135,10 +138,10 @@ class Gate:
         given = (value for node in job["prompt"].values() for value in node["inputs"].values())
         named = files.list_references(given, includes_prose=True)
         self._note_files({**dict.fromkeys(named), **wanted})
-        paths = self._find_files(wanted)
+        paths = self._find_files(wanted, job["prompt"])
         models = {reference.name: path for reference, path in paths.items() if not reference.folder}
         guest.check_companions(job["prompt"], models)
-        self._job_thread.allow_models(list(paths.values()))
+        self._job_thread.allow_models([*paths.values(), *self._list_packs_models(job["prompt"])])
         models = {name: self._named_paths.link_file(name, path) for name, path in models.items()}
         embeddings = {each.name: (path, wanted[each]["digest"]) for each, path in paths.items() if each.folder}
         self._job_thread.run(functools.partial(self._copy_embeddings, embeddings))
@@ -156,13 +159,32 @@ class Gate:
             self._files = {}
         self._files.update(named)
 
-    def _find_files(self, wanted: Mapping[files.Reference, messages.GuestFile]) -> dict[files.Reference, str]:
-        digests = {file["digest"] for file in wanted.values() if not file["digest"].startswith(guest.CONVERTED)}
+    def _list_packs_models(self, prompt: graph.Prompt) -> list[str]:
+        """Returns the files that a job's packs may find by themselves."""
+        names = {node["class_type"] for node in prompt.values()} - guest.read_node_classes()
+        has_pack = any(catalog.find_class_pack(nodes.NODE_CLASS_MAPPINGS[name]) for name in names & self._classes)
+        return self._own_models.used.list_readable() if self._own_models and has_pack else []
+
+    def _find_own_copy(self, reference: files.Reference, file: messages.GuestFile, prompt: graph.Prompt) -> str:
+        own = None if reference.folder else self._own_models
+        if path := own and own.find_copy(reference.name, file["digest"], file["folders"]):
+            return path
+        users = (node for node, value in prompt.items() if reference in files.list_references(value["inputs"].values()))
+        advice = f"Copy it to the model folder {min(file['folders'], default='')} there"
+        raise Refused(f"it lacks {reference.name} or has another version. {advice}", next(users, ""))
+
+    def _find_files(
+        self, wanted: Mapping[files.Reference, messages.GuestFile], prompt: graph.Prompt
+    ) -> dict[files.Reference, str]:
+        unsent = (guest.CONVERTED, guest.OWN)
+        digests = {file["digest"] for file in wanted.values() if not file["digest"].startswith(unsent)}
         self._send_control({"type": "find", "digests": sorted(digests)})
         found = self._answers.get(timeout=ANSWER_SECONDS)
         paths = {}
         for reference, file in wanted.items():
-            if file["digest"] not in digests:  # _copy_embeddings gives an embedding its name.
+            if file["digest"].startswith(guest.OWN):
+                paths[reference] = self._find_own_copy(reference, file, prompt)
+            elif file["digest"] not in digests:  # _copy_embeddings gives an embedding its name.
                 name = "embedding.pt" if reference.folder else reference.name
                 paths[reference] = self._named_paths.make_empty_file(name, file["digest"])
             elif found.get(file["digest"], "").lower().endswith(guest.list_extensions(file["digest"])):

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 
 from ...comfy_internals.host import values
+from ...node_outputs.outputs import pack_files
 from ..protocol import guest
 from ..protocol.guest import Refused
 
@@ -22,7 +23,10 @@ MIN_TORCH_VERSION = (2, 6)  # Before that, a file can bypass weights_only.
 class Pickles:
     """The pickle files of the running job. Only one thread at a time may use it."""
 
-    def __init__(self) -> None:
+    def __init__(self, used_files: pack_files.UsedFiles | None) -> None:
+        """With used_files, a pack loads the files of this PC as it does in its owner's ComfyUI."""
+        self._used_files = used_files
+        self._original = torch.load
         self._folder = tempfile.mkdtemp()
         self._digests: dict[str, str] = {}  # By real path.
         self._stored: dict[str, str] = {}  # The paths of the converted files' content, by their digests.
@@ -59,7 +63,10 @@ class Pickles:
     def load(self, f: Any, map_location: Any = None, *args: Any, **kwargs: Any) -> Any:
         """f is a path or an open file. A converted file's tensors are on the CPU."""
         path = f if isinstance(f, (str, os.PathLike)) else getattr(f, "name", None)
-        digest = self._digests.get(os.path.realpath(path), "") if isinstance(path, (str, os.PathLike)) else ""
+        path = os.path.abspath(path) if isinstance(path, (str, os.PathLike)) else ""
+        digest = self._digests.get(os.path.realpath(path), "") if path else ""
+        if digest.startswith(guest.OWN) or not digest and self._used_files and self._used_files.note(path):
+            return self._original(f, map_location, *args, **kwargs)
         if not digest:
             raise Refused("a job may not load a pickle file that it does not name")
         if digest.startswith(guest.CONVERTED):

@@ -29,6 +29,7 @@ def build(offer_path: str, host: Mapping[str, Any], work_folder: str) -> dict[st
     os.environ.update(offer["variables"])
     empty = os.path.join(work_folder, "models")
     listed = setup["model_folders"].items()
+    setup["owners_models"] = {kind: entry[0] for kind, entry in listed if kind != PACKS_FOLDER}
     setup["model_folders"] = {kind: entry if kind == PACKS_FOLDER else [[empty], entry[1]] for kind, entry in listed}
     needed = [work_folder, sys.executable, *setup["path"], *setup["packs"].values()]
     setup["secret_files"] += [folder for folder in setup["folders"].values() if not _holds_any(folder, needed)]

@@ -58,6 +58,7 @@ class Activity:
     written: set[str] = dataclasses.field(default_factory=set)  # In the child's own temp or output folder.
     denied: str = ""  # A denied file access by native code. It completes "the node".
     unverified: str = ""  # In a guest: a file or a folder of its own PC that a pack has tried to read.
+    lacked: str = ""  # In a guest: the latest model that a pack has looked for by its path, if that is missing.
     unsupplied: str = ""  # In a guest: a model that it has looked for, and that the job does not name.
 
 
@@ -65,16 +66,20 @@ class NodeWatch:
     """Its hooks stay until the process ends. They also see the files of a node's own threads."""
 
     def __init__(
-        self, packs: Sequence[str], own_folders: Sequence[str], is_supplied: Callable[[str], bool] | None = None
+        self,
+        packs: Sequence[str],
+        own_folders: Sequence[str],
+        is_supplied: Callable[[str], bool] | None = None,
+        used_files: pack_files.UsedFiles | None = None,
     ) -> None:
         """packs has the paths of the node packs. The files in own_folders belong to this process.
 
-        In a guest, is_supplied recognises the files that equal those of the job's sender.
+        In a guest, is_supplied recognises the files that equal those of the job's sender, and used_files collects those
+        that the sender compares afterwards.
         """
         self._is_supplied = is_supplied
         self.unverified = ""  # The latest Activity.unverified, because a pack may keep what it has read.
-        self.missing: set[str] = set()  # In a guest: all results of pack_files.name_missing, for the same reason.
-        self._pack_paths = packs
+        self.used_files = used_files
         self._running = threading.local()
         self._node_activity: Activity | None = None  # Unlike _activity, it is the same for all threads.
         self._native_calls = NativeCalls(self)
@@ -253,10 +258,10 @@ class NodeWatch:
             self._note_read(activity, path)
 
     def _note_unverified_path(self, activity: Activity, path: str) -> None:
-        if name := pack_files.name_missing(path, self._pack_paths):
-            self.missing.add(name)
-        else:
+        if not (name := self.used_files.note(path) if self.used_files else ""):
             self._note_unverified(activity, os.path.basename(path))
+        elif file_stamps.MODEL_FILE.fullmatch(os.path.basename(path)):
+            activity.lacked = "" if os.path.exists(path) else name
 
     def _note_unverified(self, activity: Activity, name: str) -> None:
         self.unverified = activity.unverified = name
@@ -271,6 +276,9 @@ class NodeWatch:
     def _note_read(self, activity: Activity, path: str | None) -> None:
         if path and path not in activity.read and not os.path.realpath(path).startswith(self._ignored):
             activity.read[path] = file_stamps.stamp(path)
+            is_model = file_stamps.MODEL_FILE.fullmatch(os.path.basename(path))
+            if self.used_files and is_model and self._is_unverified(path):  # ComfyUI's code may read it for a pack.
+                self.used_files.note(path)
 
     def _is_called_by_pack(self, frame: types.FrameType) -> bool:
         return self._find_caller(frame) == provenance.PACK

@@ -13,11 +13,12 @@ import uuid
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any
 
+import comfy.model_management
 import nodes
 import torch
 
 from ...cluster.cluster import memory_size
-from ...comfy_internals.host import call_cache, file_stamps, values
+from ...comfy_internals.host import call_cache, values
 from ...comfy_internals.host.call_cache import Call
 from ...node_outputs.calls import first_steps, keys, pack_code, tracking
 from ...node_outputs.calls import results as call_results
@@ -183,15 +184,20 @@ class OutputRecorder:
         try:
             with self._checking_models(run), weights or contextlib.nullcontext():
                 returned = await self._compute(run, compute)
+        except (MustStay, Withheld):
+            raise
+        except Exception as error:  # A guest downloads nothing.
+            if run.activity.lacked and not isinstance(error, comfy.model_management.InterruptProcessingException):
+                raise MustStay(f"needs {run.activity.lacked}, which that PC lacks. Copy it there") from error
+            raise
         finally:
             may_have_written = weights is None or weights.may_have_written
             if is_receiver and (may_have_written or not self._has_only_patched(run, modules, returned)):
                 self.models.note_receiver(node)
         if run.activity.denied:
             raise MustStay(f"{run.activity.denied}, which only ComfyUI may do")
-        unsent = min(self.watch.missing, default="") if self._job["serves_rows"] else ""  # Rows have no such field.
-        suspected = run.activity.unsupplied or self.watch.unverified or unsent
-        if unverified := suspected if run.has_pack_code else run.activity.unverified:
+        suspected = run.activity.unsupplied or self.watch.unverified
+        if unverified := (suspected if run.has_pack_code else run.activity.unverified) or self._find_unsent_file():
             raise MustStay(f"may depend on {unverified}, which is not one of the job's models")
         executed = run.lines.encode()
         self._send_executed(node, executed)
@@ -210,6 +216,13 @@ class OutputRecorder:
                     self._adopt(run, entry, returned[0], generators)
         self._is_seeded |= run.activity.has_seeded
         return returned
+
+    def _find_unsent_file(self) -> str:
+        """Returns a file that a pack has used, if the job has a pack's node and sends rows, which name no files."""
+        if not self._job["serves_rows"] or self.watch.used_files is None:
+            return ""
+        classes = (nodes.NODE_CLASS_MAPPINGS[value["class_type"]] for value in self._job["prompt"].values())
+        return "" if all(map(tracer.has_only_own_code, classes)) else self.watch.used_files.name_any()
 
     def _begin_adoptable(self, run: _Run, cls: Any) -> None:
         code = self._tracer.code.describe()
@@ -408,13 +421,15 @@ class OutputRecorder:
         continued = [
             name for name in used if (continues_torch if name in of_torch else name not in run.activity.seeded)
         ]
-        readers = () if self._is_guest else graph.ancestors(self._job["prompt"], [run.node])  # A guest names no path.
-        missing: file_stamps.Stamps = dict.fromkeys(sorted(self.watch.missing) if run.has_pack_code else (), ())
+        if self.watch.used_files is None:
+            files = self.entries.list_files(graph.ancestors(self._job["prompt"], [run.node]))
+        else:  # A guest names no path.
+            files = self.watch.used_files.read_fingerprints()
         result: results.Result = {
             "outputs": data,
             "shown": run.shown_values,
             "is_repeated": is_repeated,
-            "files": {**self.entries.list_files(readers), **missing},
+            "files": files,
             "variables": run.variables.usage,
             "generators_before": {name: generators[name] for name in continued},
             "generators_after": {name: after[name] for name in used},

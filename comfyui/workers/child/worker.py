@@ -14,7 +14,7 @@ import queue
 import shutil
 import threading
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import comfy.model_management
 import comfy.utils
@@ -28,6 +28,7 @@ from ...comfy_internals.host import file_stamps, running_prompt, values
 from ...node_outputs import user_prompt
 from ...node_outputs.calls import interception
 from ...node_outputs.must_stay import MustStay
+from ...node_outputs.outputs import pack_files
 from ...node_outputs.outputs.tracer import Tracer
 from ...node_outputs.variables.watch import VariableWatch
 from ...prompts import graph, plan
@@ -36,12 +37,13 @@ from ..hardware import memory
 from ..job_data import readiness_job, weight_copies
 from ..planning import files, sources
 from ..processes import job_errors
-from ..protocol import messages, payload
+from ..protocol import guest, messages, payload
 from ..running import adapter
 from . import guest_defaults, own_gpu, stand_ins
 from .direct_calls import DirectCalls
 from .fp16_accumulation import Fp16Accumulation
 from .guest_gate import Gate
+from .guest_models import OwnModels
 from .kernel_check import KernelCheck
 from .node_watch import NodeWatch
 from .noise import NoiseSupply
@@ -93,7 +95,12 @@ class Worker:
         self._cancelled = 0  # the id of the latest job that the parent has cancelled
         self._questions = Questions(self.report)
         allows_all_nodes = setup.get("allows_all_nodes") is True
-        self._gate = Gate(self._send_control, job_thread, allows_all_nodes) if job_thread else None
+        packs = list(setup["packs"].values())
+        used_files = pack_files.UsedFiles(packs, allows_all_nodes) if job_thread else None
+        self._gate: Gate | None = None
+        if job_thread and used_files:
+            own_models = OwnModels(used_files, cast("messages.GuestSetup", setup)["owners_models"])
+            self._gate = Gate(self._send_control, job_thread, own_models if allows_all_nodes else None)
         known_classes = set(nodes.NODE_CLASS_MAPPINGS)
         self._server = running_prompt.find_server()
         self._server.send_sync = self._on_event
@@ -115,7 +122,7 @@ class Worker:
         tracer = Tracer(identify_files, lambda: self._job["prompt"], call_keys)
         tracer.install()
         is_supplied = self._gate.is_supplied if self._gate else None
-        watch = NodeWatch(list(setup["packs"].values()), [setup["scratch"], setup["kernel_cache"]], is_supplied)
+        watch = NodeWatch(packs, [setup["scratch"], setup["kernel_cache"]], is_supplied, used_files)
         environment = None if self._gate else setup["environment"]
         variables = VariableWatch(
             setup["packs"].values(), self._gate is not None, file_stamps.find_changed, environment
@@ -255,7 +262,8 @@ class Worker:
         except Exception as refusal:  # Another PC may send any values.
             failure = job_errors.describe_error(refusal, "")
             failure.update({"stage": failures.PREPARE, "summary": "that PC has refused the job", "error": str(refusal)})
-            self.report({"type": "end", "id": job["id"], "failure": failure, "finished": [], "failed_node": ""})
+            node = refusal.node if isinstance(refusal, guest.Refused) else ""
+            self.report({"type": "end", "id": job["id"], "failure": failure, "finished": [], "failed_node": node})
             return None
 
     def _report_usage(self, is_working: bool) -> None:

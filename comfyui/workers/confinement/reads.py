@@ -43,6 +43,8 @@ SYSTEM_PATHS = (
 CODE_FILE = re.compile(r".*\.(py|so(\.\d+)*)")
 SKIPPED_FOLDER = re.compile(r"\..*|__pycache__|node_modules")
 COMFYUI_PACKAGE = re.compile(r"comfy(_\w+)?")  # These also hold tokenisers and the configurations of models.
+# ComfyUI-GGUF lists the folder of a text encoder, and Transformers lists the one with a model's configuration.
+LISTING_ENDINGS = (".gguf", "config.json")
 LIBRARY_FOLDERS = ("site-packages", "dist-packages")
 OWN_PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(os.path.realpath(__file__))))
 READ = linux.READ_FILE | linux.READ_FOLDER
@@ -73,9 +75,8 @@ class ReadLimits:
         targets = [probe, os.path.join(probe, selftest.READ_TARGET)]
         has_targets = all(map(linux.can_open, targets))
         files = list(filter(os.path.isfile, _resolve(models)))
-        # ComfyUI-GGUF lists the folder of a text encoder.
-        beside_gguf = _resolve(os.path.dirname(path) for path in models if path.lower().endswith(".gguf"))
-        listable = _carve(beside_gguf, _resolve([*self.secrets, *self.private]))
+        listed = _resolve(os.path.dirname(path) for path in models if path.lower().endswith(LISTING_ENDINGS))
+        listable = _carve(listed, _resolve([*self.secrets, *self.private]))
         rules = {**dict.fromkeys(listable, linux.READ_FOLDER), **self._common_rules, **dict.fromkeys(files, READ)}
         is_applied = linux.restrict_reads(READ, rules, [*self._list_samples(), *files])
         return is_applied and has_targets and not any(map(linux.can_open, targets))

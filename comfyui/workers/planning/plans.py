@@ -84,7 +84,7 @@ class Plans:
         catalog = self.find_catalog(rules)
 
         def make(mode: Mode) -> Plan:
-            made = planner.make_plan(entry.prompt, entry.outputs, catalog, mode, rules.failing_classes)
+            made = planner.make_plan(entry.prompt, entry.outputs, catalog, mode, rules.failing_classes, rules.gaps)
             job = made.jobs[WorkerKind.CONSENTING]
             key = "" if isinstance(job, Refusal) else version_keys.make_key(job)
             return dataclasses.replace(made, version_key=key)

@@ -85,6 +85,12 @@ def find_difference(own: messages.Sources, other: messages.Sources, classes: Col
     return ""
 
 
+def list_lacking(own: messages.Sources, other: messages.Sources) -> dict[str, str]:
+    """Returns the packs' classes that another PC lacks or has in another version, each with the name of its pack."""
+    of_packs = ((name, digest) for name, digest in own["classes"].items() if digest)
+    return {name: _name_pack(name) for name, digest in of_packs if digest != other["classes"].get(name)}
+
+
 def _name_pack(class_name: str) -> str:
     cls = nodes.NODE_CLASS_MAPPINGS.get(class_name)
     pack = catalog.find_class_pack(cls) if cls else ""

@@ -1,7 +1,10 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Converts this PC's pickle files into plain data, because no pickle may travel to a guest."""
+"""Converts this PC's pickle files into plain data, because no pickle may travel to a guest.
+
+Where that is impossible, a guest that allows all installed nodes may use its own copy of a pack's file.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +17,7 @@ from typing import NamedTuple
 import torch
 
 from ...comfy_internals.host import file_stamps
+from ...node_outputs.outputs import pack_files
 from ...prompts.guests import MAX_CONVERTED_BYTES
 from ..protocol import guest, payload
 
@@ -24,7 +28,7 @@ Version = tuple[str, tuple[int, ...]]  # A path and its stamp.
 
 class Converted(NamedTuple):
     digest: str
-    data: bytes  # A payload. It is empty if the guest has it already.
+    data: bytes  # A payload. It is empty if the guest has it already, or needs its own copy.
 
 
 class Conversions:
@@ -33,17 +37,23 @@ class Conversions:
     def __init__(self) -> None:
         self._digests: dict[Version, str] = {}  # It is replaced, and never changed.
 
-    def convert(self, paths: Collection[str], known: Container[str] = ()) -> dict[str, Converted]:
-        """Returns the results for the pickle files among some paths. It raises guest.Refused.
+    def convert(
+        self, paths: Collection[str], known: Container[str] = (), of_packs: Container[str] = ()
+    ) -> dict[str, Converted]:
+        """Returns the results for those among some paths that may not travel. It raises guest.Refused.
 
-        known has the digests that the guest has kept from its latest job.
+        known has the digests that the guest has kept from its latest job. It may use its own copies of of_packs.
         """
-        pickles = (path for path in sorted(paths) if path.lower().endswith(guest.PICKLE_EXTENSIONS))
-        versions = [(path, file_stamps.stamp(path)) for path in pickles]
+        unsafe = (path for path in sorted(paths) if path.lower().endswith(guest.list_extensions(guest.OWN)))
+        versions = [(path, file_stamps.stamp(path)) for path in unsafe]
         digests = self._digests
-        kept = {each: Converted(digests[each], b"") for each in versions if each in digests and digests[each] in known}
-        _check_sizes([each[0] for each in versions if each not in kept])
-        results = {each: kept.get(each) or _convert(each[0]) for each in versions}
+        kept = {
+            each: Converted(digest, b"")
+            for each in versions
+            if (digest := digests.get(each, "")) in known or digest.startswith(guest.OWN) and each[0] in of_packs
+        }
+        _check_sizes([each[0] for each in versions if each not in kept and _is_pickle(each[0])])
+        results = {each: kept.get(each) or _convert(each[0], each[0] in of_packs) for each in versions}
         digests = {**digests, **{each: converted.digest for each, converted in results.items()}}
         self._digests = dict(list(digests.items())[-guest.MAX_FILES :])
         return {path: converted for (path, _), converted in results.items()}
@@ -56,7 +66,22 @@ def _check_sizes(paths: list[str]) -> None:
         raise guest.Refused(f"{name} is the largest of this job's pickle files, which exceed {limit} MiB. {ADVICE}")
 
 
-def _convert(path: str) -> Converted:
+def _is_pickle(path: str) -> bool:
+    return path.lower().endswith(guest.PICKLE_EXTENSIONS)
+
+
+def _convert(path: str, is_of_pack: bool) -> Converted:
+    try:
+        if _is_pickle(path):
+            return _read_pickle(path)
+        raise guest.Refused(f"{os.path.basename(path)} is no safetensors or GGUF file")
+    except guest.Refused:
+        if not is_of_pack:
+            raise
+    return Converted(guest.OWN + pack_files.digest_file(path).hex(), b"")
+
+
+def _read_pickle(path: str) -> Converted:
     name = os.path.basename(path)
     try:
         content = torch.serialization.load(path, map_location="cpu", weights_only=True, mmap=zipfile.is_zipfile(path))

@@ -72,12 +72,16 @@ def list_files(prompt: Prompt) -> dict[files.Reference, LocalFile]:
     return listed
 
 
+def list_packs_files(prompt: Prompt, plan: JobPlan, listed: Mapping[files.Reference, LocalFile]) -> set[str]:
+    """Returns the paths among the result of list_files that the packs' nodes name, without the embeddings."""
+    of_packs = (value for node, value in prompt.items() if node in plan.classes and not plan.classes[node].is_builtin)
+    named = files.list_references(given for value in of_packs for given in value["inputs"].values())
+    return {file.path for reference, file in listed.items() if reference in named and not reference.folder}
+
+
 def _find_model(name: str) -> set[str]:
     kinds = list(folder_paths.folder_names_and_paths)
-    paths = {os.path.abspath(path) for kind in kinds if (path := folder_paths.get_full_path(kind, name))}
-    if paths and not name.lower().endswith(guest.FILE_EXTENSIONS + guest.PICKLE_EXTENSIONS):
-        raise guest.Refused(f"{name} is no safetensors or GGUF file")
-    return paths
+    return {os.path.abspath(path) for kind in kinds if (path := folder_paths.get_full_path(kind, name))}
 
 
 def _find_in_text(reference: files.Reference) -> set[str]:

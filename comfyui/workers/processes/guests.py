@@ -22,6 +22,7 @@ from ...cluster.endpoint import guest as guest_routes
 from ...cluster.endpoint import state as endpoint_state
 from ...errors import ClusterError
 from ...prompts.graph import Prompt
+from ...prompts.plan import WorkerKind
 from ...scheduler import events
 from ...scheduler.actions import SendJob
 from ...scheduler.gpus import GPU, find_node
@@ -227,7 +228,9 @@ class Guests:
         listed = guest_requests.list_files(outline)
         link = self._connect(run)  # The guest starts while the files are copied.
         paths = {file.path for file in listed.values()}
-        converted = self._conversions.convert(paths, link.inputs)
+        has_consent = job.worker_kind in (WorkerKind.EQUIPPED, WorkerKind.CONSENTING)
+        of_packs = guest_requests.list_packs_files(outline, job.own_plan, listed) if has_consent else set()
+        converted = self._conversions.convert(paths, link.inputs, of_packs)
         digests = {path: each.digest for path, each in converted.items()}
         digests.update(self._provide_files(run, link, outline, sorted(paths - converted.keys())))
         prompt = guest_requests.make_prompt(run.request, job.own_plan, self._compute_data(run))
@@ -242,7 +245,7 @@ class Guests:
             node["inputs"].get("digest") for node in prompt.values() if isinstance(node["inputs"].get("digest"), str)
         }
         inputs = {digest: data for digest, data in run.payloads.items() if digest in used}
-        inputs.update(converted.values())
+        inputs.update(each for each in converted.values() if each.digest.startswith(guest.CONVERTED))
         guest.check_inputs(list(map(len, inputs.values())))
         offered = offers.identify(job.plan, find_node(job.gpu))
         differs = self._versions.differs(job.gpu)
@@ -347,6 +350,8 @@ class Guests:
             self.unconfined = self.unconfined - gpu if link.sources["follows_rule"] else self.unconfined | gpu
         job = run.action.job
         other = link.sources
+        if other["allows_all_nodes"]:
+            self._post(events.GuestClassesRead(job.gpu, sources.list_lacking(own, other)))
         alike: messages.Sources = {**other, "comfyui": own["comfyui"]}  # Another version may still serve other jobs.
         compared = alike if self._versions.admits(job, own, other) else other
         if difference := sources.find_difference(own, compared, {node["class_type"] for node in prompt.values()}):

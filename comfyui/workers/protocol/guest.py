@@ -17,13 +17,15 @@ from typing import Any
 
 # Two PCs' packs work together if this is equal. Raise it if a message changes its form or its meaning, or if a
 # guest's results would no longer be ComfyUI's. Other changes at most give a node another key, so it is not adopted.
-PROTOCOL_VERSION = 8
+PROTOCOL_VERSION = 9
 NODES_FILE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "guest_nodes.txt")
 FILE_EXTENSIONS = (".safetensors", ".sft", ".gguf")
 PICKLE_EXTENSIONS = (".bin", ".ckpt", ".pt", ".pth")
+LOCAL_EXTENSIONS = (".onnx", ".pkl", ".pt2")
 # A job may name a pickle file only if its digest has one of these prefixes. No such file travels.
 OFFERED = "offer:"  # The guest's own PC has it in a model folder.
 CONVERTED = "converted:"  # The sender has read it, and the job's input with this digest has its content as plain data.
+OWN = "own:"  # The guest's own PC must have the same content. This also allows LOCAL_EXTENSIONS, and needs all nodes.
 EMBEDDING_EXTENSION = ".safetensors"  # ComfyUI reads every other embedding as a pickle.
 MAX_EMBEDDING_BYTES = 16 << 20  # A guest copies each one for each job.
 MAX_NODES = 1000  # This limit and the next three apply to each job.
@@ -60,6 +62,11 @@ _DIGEST = re.compile(r"[0-9A-Za-z:-]{1,128}")
 
 class Refused(ValueError):
     """A message breaks the rules. The text is a clause."""
+
+    def __init__(self, text: str, node: str = "") -> None:
+        """node is set if a job without that node could be accepted."""
+        super().__init__(text)
+        self.node = node
 
 
 @functools.cache
@@ -220,6 +227,8 @@ def list_extensions(digest: str) -> tuple[str, ...]:
     """Returns the endings that a file with a digest may have."""
     if digest.startswith(CONVERTED):
         return PICKLE_EXTENSIONS
+    if digest.startswith(OWN):
+        return PICKLE_EXTENSIONS + LOCAL_EXTENSIONS
     return FILE_EXTENSIONS + PICKLE_EXTENSIONS if digest.startswith(OFFERED) else FILE_EXTENSIONS
 
 

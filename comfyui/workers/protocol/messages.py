@@ -52,6 +52,7 @@ class GuestSetup(Setup):
     """A guest child builds it from its own PC's ComfyUI."""
 
     owners_folders: list[str]  # For the owner's input, output and user files.
+    owners_models: dict[str, list[str]]  # The owner's model folders, by kind.
     allows_all_nodes: bool  # Its owner allows the nodes of all installed packs.
 
 
