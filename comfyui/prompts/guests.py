@@ -18,21 +18,19 @@ from typing import NamedTuple
 
 from . import graph
 from .dataflow import Dataflow
+from .gaps import LOCAL_ENDINGS, Gaps, list_unsafe_files
 from .graph import Node
 from .moves import Move
-from .plan import Gaps, JobPlan, NodeClass, WorkerKind
+from .plan import JobPlan, NodeClass, WorkerKind
 from .refusals import Obstacle, Refusal
 
-PICKLE_ENDINGS = (".bin", ".ckpt", ".pt", ".pth")  # This PC converts such a file, or the guest's PC has it.
-LOCAL_ENDINGS = (".onnx", ".pkl", ".pt2")  # No such file travels.
 MAX_CONVERTED_BYTES = 1536 << 20  # A converted file travels as one of a job's inputs, and passes through the RAM.
 SIZE_INPUTS = {"width", "height"}  # A node that has both and names no model only resizes, crops or pads.
-NO_GAPS = Gaps({}, {})
 
 
 class Guest(NamedTuple):
     kind: WorkerKind
-    gaps: Gaps = NO_GAPS
+    gaps: Gaps | None = None
 
 
 class Division(NamedTuple):
@@ -40,24 +38,20 @@ class Division(NamedTuple):
     refused: dict[str, Refusal]  # The nodes that neither PC can run for this guest.
 
 
-def name_need(node: Node) -> str:
-    """Returns a text that is equal for the nodes of one class that name the same files which cannot travel."""
-    return " ".join([node["class_type"], *sorted(file for _, file in _list_unsafe_files(node))])
-
-
 def divide(flow: Dataflow, job: JobPlan, guest: Guest, listed: Mapping[str, Move], offered: Container[str]) -> Division:
     """offered has the names of the files that the guest finds on its own PC."""
     prompt, classes = job.child_prompt, job.classes
+    measure_models = flow.catalog.measure_models
 
     def check(node: str) -> Refusal | None:
         name = graph.describe_node(prompt, node)
-        is_own_copy = guest.kind is WorkerKind.EQUIPPED and not classes[node].is_builtin
+        uses_own_copies = guest.kind is WorkerKind.EQUIPPED and not classes[node].is_builtin
         return (
             _check_loader(name, listed.get(node))
             or _check_class(name, classes[node], WorkerKind.CONSENTING)
-            or _check_files(name, prompt[node], classes[node], flow.catalog.measure_models, offered, is_own_copy)
+            or (None if uses_own_copies else _check_files(name, prompt[node], classes[node], measure_models, offered))
             or _check_class(name, classes[node], guest.kind)
-            or _check_gaps(name, prompt[node], guest.gaps)
+            or (guest.gaps.refuse(name, prompt[node]) if guest.gaps else None)
         )
 
     after_models = graph.find_dependents(prompt, prompt, job.users_loaders.__contains__)
@@ -95,13 +89,6 @@ def _may_run_model(flow: Dataflow, job: JobPlan, node: str) -> bool:
     return flow.has_own_model(node) or not SIZE_INPUTS <= job.child_prompt[node]["inputs"].keys()
 
 
-def _check_gaps(name: str, node: Node, gaps: Gaps) -> Refusal | None:
-    if pack := gaps.classes.get(node["class_type"]):
-        return Refusal(Obstacle.LACKING_PACK, name, pack)
-    failure = gaps.failures.get(name_need(node)) if gaps.failures else None
-    return Refusal(Obstacle.FAILS_ON_GUEST, name, failure) if failure else None
-
-
 def _check_loader(name: str, move: Move | None) -> Refusal | None:
     """Refuses a loader that needs a file or a node pack of this PC."""
     if move is None or not (move.needs_local_file or move.is_wrapped):
@@ -120,26 +107,14 @@ def _check_class(name: str, kind: NodeClass, worker: WorkerKind) -> Refusal | No
 
 
 def _check_files(
-    name: str,
-    node: Node,
-    kind: NodeClass,
-    measure_models: Callable[[Node], int],
-    offered: Container[str],
-    is_own_copy: bool,
+    name: str, node: Node, kind: NodeClass, measure_models: Callable[[Node], int], offered: Container[str]
 ) -> Refusal | None:
-    """Refuses a node with a file that this PC cannot convert for a guest, unless that guest may use its own copy."""
-    for input_name, file in _list_unsafe_files(node):
+    """Refuses a node with a file that this PC cannot convert for a guest."""
+    for input_name, file in list_unsafe_files(node):
         if file not in offered:
             size = measure_models({**node, "inputs": {input_name: file}})  # A LoRA and an unlisted file have 0.
-            is_pickle = file.lower().endswith(PICKLE_ENDINGS)
-            if not is_own_copy and (not is_pickle or not size and not kind.is_builtin):
+            if file.lower().endswith(LOCAL_ENDINGS) or not size and not kind.is_builtin:
                 return Refusal(Obstacle.FILE_FORMAT, name, file=file)
-            if is_pickle and size > MAX_CONVERTED_BYTES:
+            if size > MAX_CONVERTED_BYTES:
                 return Refusal(Obstacle.LARGE_PICKLE, name, str(MAX_CONVERTED_BYTES >> 20), file)
     return None
-
-
-def _list_unsafe_files(node: Node) -> list[tuple[str, str]]:
-    """Returns the inputs that name a file which may hold code, each with that file."""
-    texts = (each for each in node["inputs"].items() if isinstance(each[1], str))
-    return [(name, text) for name, text in texts if text.lower().endswith(PICKLE_ENDINGS + LOCAL_ENDINGS)]

@@ -15,16 +15,17 @@ from collections.abc import Collection, Container, Hashable, Iterable, Mapping
 
 from . import graph, guests, moves
 from .dataflow import Dataflow, Model
+from .gaps import OBSTACLES as GAP_OBSTACLES
+from .gaps import Gaps
 from .graph import Prompt, ancestors, links
 from .guests import Guest
 from .moves import Move
-from .plan import INPUT_NODE, Gaps, JobPlan, WorkerKind, is_chained, make_stand_in, refuse_jobs
+from .plan import INPUT_NODE, JobPlan, WorkerKind, is_chained, make_stand_in, refuse_jobs
 from .refusals import NO_SAMPLER, Obstacle, Refusal
 from .sockets import RESULT_TYPES, WEIGHT_TYPES
 
 CODE_TYPES = {"SAMPLER", "NOISE"}
 MAX_PREPARING_BYTES = 1 << 30  # The child that prepares a guest's data loads no larger model.
-GAP_OBSTACLES = (Obstacle.LACKING_PACK, Obstacle.FAILS_ON_GUEST)
 
 Outcome = JobPlan | Refusal
 

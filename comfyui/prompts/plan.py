@@ -65,13 +65,6 @@ class NodeClass:
     is_pure_for: Callable[[Node], bool] | None = None  # If it is set, is_pure holds only for the nodes that it accepts.
 
 
-class Gaps(NamedTuple):
-    """The nodes that an equipped guest turns out not to run."""
-
-    classes: Mapping[str, str]  # Those that it lacks or has in another version, each with the name of its pack.
-    failures: Mapping[str, str]  # By the result of guests.name_need: a clause on how such a node has failed there.
-
-
 class MissingFile(NamedTuple):
     """A file that a prompt names, that ComfyUI lacks, and that a guest child can load on its own PC."""
 

@@ -12,10 +12,11 @@ from typing import Any
 
 from . import forwards, graph, missing_files, moves, sizes
 from .dataflow import Catalog, Dataflow
+from .gaps import Gaps
 from .graph import Node, Prompt, ancestors, links
 from .job_planner import Planner
 from .moves import Host, Move
-from .plan import NO_JOB, Gaps, JobPlan, MissingFile, Mode, Plan, SplitPlan, WorkerKind, find_cluster_node, refuse_jobs
+from .plan import NO_JOB, JobPlan, MissingFile, Mode, Plan, SplitPlan, WorkerKind, find_cluster_node, refuse_jobs
 from .refusals import Obstacle, Refusal
 from .sockets import ADDED_MODEL_TYPES, COUNTERS
 from .split import plan_split

@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 
-from ..prompts.plan import Gaps
+from ..prompts.gaps import Gaps
 
 LIST_FILE = "distorch-lookahead.txt"  # It is in ComfyUI's user directory, and has Permissions.listed.
 # These are the choices of the tab's menu. Any other value is the GPU.key of the chosen GPU.

@@ -9,7 +9,8 @@ import dataclasses
 import itertools
 from collections.abc import Mapping
 
-from ..prompts.plan import NO_JOB, Cut, Gaps, JobPlan, Plan, WorkerKind
+from ..prompts.gaps import Gaps
+from ..prompts.plan import NO_JOB, Cut, JobPlan, Plan, WorkerKind
 from . import options
 from .actions import Outbox
 from .events import Revision

@@ -17,7 +17,7 @@ from typing import Any
 
 from ...comfy_internals.host.json_file import JsonFile
 from ...errors import ClusterError
-from ...prompts.guests import PICKLE_ENDINGS
+from ...prompts.gaps import PICKLE_ENDINGS
 from ..client import Client
 from ..cluster import FILE_EXTENSIONS, LIST_TIMEOUT
 from . import guest, outage

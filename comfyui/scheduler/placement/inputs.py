@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from ...prompts import guests
+from ...prompts import gaps
 from ...prompts.plan import Plan
 from ..queued import Queued
 from ..reasons import Reason
@@ -37,7 +37,7 @@ def list_needed_soon(state: State) -> list[Queued]:
 
 def forget_failing_classes(state: State, plan: Plan) -> None:
     """Lets the workers run the classes of a plan's failed nodes again, because ComfyUI may fail on those nodes too."""
-    works = {*plan.digests.values(), *map(guests.name_need, plan.prompt.values())}
+    works = {*plan.digests.values(), *map(gaps.name_need, plan.prompt.values())}
     for scope in (*state.backoffs.list_causes(Attempt.DATA_NODE), *state.backoffs.list_causes(Attempt.GUEST_NODE)):
         if scope.work in works:
             state.backoffs.forget(scope)

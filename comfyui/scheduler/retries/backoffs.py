@@ -38,7 +38,7 @@ class Attempt(enum.Enum):
     EQUAL_INPUTS = enum.auto()  # ComfyUI expects a node to have the input tensors that it had in its job.
     SPEEDUP = enum.auto()  # A workflow leaves ComfyUI although that has made it slower.
     DATA_NODE = enum.auto()  # A child runs a data node or a pack's node. The cause is the name of its class.
-    GUEST_NODE = enum.auto()  # An equipped guest runs a pack's node. The work is from guests.name_need.
+    GUEST_NODE = enum.auto()  # An equipped guest runs a pack's node. The work is from gaps.name_need.
     EQUIPPED = enum.auto()  # A guest gets more nodes of a workflow than a consenting one does.
 
 

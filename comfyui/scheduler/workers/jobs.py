@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ...prompts import graph, guests
+from ...prompts import gaps, graph
 from ...prompts.plan import Cut, Plan, WorkerKind
 from ...sentences import capitalise
 from ..actions import DiscardJob, PrepareJob, Topic
@@ -139,11 +139,12 @@ def _reduce_equipped_job(state: State, job: Job, reason: str, stage: str) -> boo
     """Gives an equipped guest's later jobs fewer nodes. Returns False if that would not avoid the failure."""
     if job.worker_kind is not WorkerKind.EQUIPPED or stage not in (*failures.WORKFLOW_STAGES, failures.ADOPTION):
         return False
-    planned, node = job.own_plan, job.failed_node
+    planned = job.own_plan
+    node = job.failed_node
     is_packs = planned.runs(node) and not planned.classes[node].is_builtin and not job.has_failed_here
     if is_packs and planned.samplers != {node} and job.gpu in job.plan.equipped_jobs:
         value = planned.child_prompt[node]
-        state.backoffs.count(Scope(Attempt.GUEST_NODE, job.gpu, guests.name_need(value)), reason)
+        state.backoffs.count(Scope(Attempt.GUEST_NODE, job.gpu, gaps.name_need(value)), reason)
         state.outdate_plans(includes_latest=True)
         state.notes.report(Reason.GUEST_LEAVES_NODE(name=value["class_type"], gpu=job.gpu, cause=reason))
         return True

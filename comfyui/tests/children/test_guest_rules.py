@@ -29,8 +29,8 @@ import torch
 from prompts import node, plan_of, sampler, unchanged
 
 from comfyui.lookahead.child import program
-from comfyui.prompts import graph
 from comfyui.node_outputs.outputs import pack_files
+from comfyui.prompts import graph
 from comfyui.prompts.plan import INPUT_NODE, WorkerKind
 from comfyui.scheduler.retries import failures
 from comfyui.workers.child import guest_gate, guest_models, guest_setup
@@ -518,6 +518,8 @@ class Gate(unittest.TestCase):
         self.assertRaisesRegex(guest.Refused, "objects.pt is damaged, or holds", convert, [path])
         os.truncate(path, conversions.MAX_CONVERTED_BYTES + 1)
         self.assertRaisesRegex(guest.Refused, "objects.pt is the largest", convert, [path])
+        with mock.patch.object(pack_files, "digest_file", return_value=b"1"):
+            self.assertEqual(convert([path], of_packs=[path]), {path: (guest.OWN + "31", b"")})
 
 
 class Reports(unittest.TestCase):

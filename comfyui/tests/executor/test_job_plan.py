@@ -10,7 +10,8 @@ import prompts
 from prompts import node, pure, sampler, unchanged
 
 from comfyui.prompts import graph, planner
-from comfyui.prompts.plan import INPUT_NODE, Gaps, Mode, NodeClass, WorkerKind
+from comfyui.prompts.gaps import Gaps
+from comfyui.prompts.plan import INPUT_NODE, Mode, NodeClass, WorkerKind
 from comfyui.prompts.refusals import NO_SAMPLER, Obstacle, Refusal
 
 CLASSES = {
@@ -407,9 +408,9 @@ class EquippedGuests(unittest.TestCase):
         self.assertEqual(self.plan(**changes, depth=node("AllowedDetailer", image=IMAGE)).guest_inputs, {"first"})
 
     def test_its_job_ends_before_a_detailer_whose_file_it_lacks(self):
-        changes = ending_with("AllowedDetailer", image=DECODED, model=MODEL, detector="face.pt")
+        changes = ending_with("AllowedDetailer", image=DECODED, model=MODEL, detector="large.ckpt")
         self.assertEqual(self.plan(**changes).samplers, {"sampler", "last"})
-        job = self.plan(failures=["AllowedDetailer face.pt"], **changes)
+        job = self.plan(failures=["AllowedDetailer large.ckpt"], **changes)
         self.assertEqual((set(job.targets), job.left_out.obstacle), (PLAIN_TARGETS, Obstacle.FAILS_ON_GUEST))
 
     def test_it_is_refused_if_it_lacks_its_only_sampler(self):

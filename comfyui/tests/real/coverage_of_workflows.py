@@ -82,7 +82,7 @@ def import_planner(checkout):
     importlib.import_module("pack.cluster.endpoint.state").remote_files = remote_files.RemoteFiles()
     offered_files = importlib.import_module("pack.cluster.endpoint.offered_files")
     importlib.import_module("pack.cluster.endpoint.state").offered_files = offered_files.OfferedFiles()
-    names = ("workers.planning.catalog", "workers.planning.files", "prompts.graph", "prompts.guests", "prompts.planner")
+    names = ("workers.planning.catalog", "workers.planning.files", "prompts.gaps", "prompts.graph", "prompts.planner")
     return nodes.NODE_CLASS_MAPPINGS, *(importlib.import_module(f"pack.{name}") for name in names)
 
 
@@ -142,7 +142,7 @@ def make_plan(prompt, outputs, known, pc):
     if pc.has_files or not (job := plan.find_job()):
         return plan
     lacking = (job.child_prompt[node] for node in job.child_prompt if needs_own_file(plan, job, node))
-    return make({pc.name: planner.Gaps({}, dict.fromkeys(map(guests.name_need, lacking), "it lacks a model"))})
+    return make({pc.name: gaps.Gaps({}, dict.fromkeys(map(gaps.name_need, lacking), "it lacks a model"))})
 
 
 def needs_own_file(plan, job, node):
@@ -329,7 +329,7 @@ if __name__ == "__main__":
     checkout, object_info, folder = sys.argv[1:4]
     HAS_NEW_INPUTS = sys.argv[4:] == ["--new-inputs"]
     OBJECT_INFO = json.loads(pathlib.Path(object_info).read_text(encoding="utf-8"))
-    CLASSES, catalog, files, graph, guests, planner = import_planner(checkout)
+    CLASSES, catalog, files, gaps, graph, planner = import_planner(checkout)
     OWN_CLASSES = set(CLASSES)
     workflows = list_workflows(pathlib.Path(folder))
     are_templates = pathlib.Path(folder, TEMPLATES_PACKAGE).exists()

@@ -39,6 +39,7 @@ READING_EVENTS: dict[str, Callable[[Any], str]] = {
 SOURCE_ENDINGS = (".py", ".pyc")  # ComfyUI too keeps running the code that it has imported.
 FILE_EVENTS = frozenset(("open", "os.listdir", "os.scandir"))
 LOCAL_PATH = re.compile(r"(?![\\/]{2})[^\n\0]{2,260}")  # A network path would make Windows contact its host.
+FILE_ENDING = re.compile(r"\.[A-Za-z]+$")
 NAMING_MODULES = ("nodes", "comfy_api.latest._ui")  # They draw the name of a preview from Python's generator.
 MIN_COSTLY_SECONDS = 2.0  # Of CPU time. Runtimes such as ONNX allocate nothing through PyTorch.
 
@@ -58,7 +59,7 @@ class Activity:
     written: set[str] = dataclasses.field(default_factory=set)  # In the child's own temp or output folder.
     denied: str = ""  # A denied file access by native code. It completes "the node".
     unverified: str = ""  # In a guest: a file or a folder of its own PC that a pack has tried to read.
-    lacked: str = ""  # In a guest: the latest model that a pack has looked for by its path, if that is missing.
+    lacked: str = ""  # In a guest: the latest model or folder that a pack has looked for, if that is missing.
     unsupplied: str = ""  # In a guest: a model that it has looked for, and that the job does not name.
 
 
@@ -260,7 +261,7 @@ class NodeWatch:
     def _note_unverified_path(self, activity: Activity, path: str) -> None:
         if not (name := self.used_files.note(path) if self.used_files else ""):
             self._note_unverified(activity, os.path.basename(path))
-        elif file_stamps.MODEL_FILE.fullmatch(os.path.basename(path)):
+        elif file_stamps.MODEL_FILE.fullmatch(os.path.basename(path)) or not FILE_ENDING.search(path):
             activity.lacked = "" if os.path.exists(path) else name
 
     def _note_unverified(self, activity: Activity, name: str) -> None:

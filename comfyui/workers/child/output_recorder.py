@@ -184,10 +184,10 @@ class OutputRecorder:
         try:
             with self._checking_models(run), weights or contextlib.nullcontext():
                 returned = await self._compute(run, compute)
-        except (MustStay, Withheld):
+        except (MustStay, Withheld, comfy.model_management.InterruptProcessingException, torch.cuda.OutOfMemoryError):
             raise
         except Exception as error:  # A guest downloads nothing.
-            if run.activity.lacked and not isinstance(error, comfy.model_management.InterruptProcessingException):
+            if run.activity.lacked:
                 raise MustStay(f"needs {run.activity.lacked}, which that PC lacks. Copy it there") from error
             raise
         finally:

@@ -52,7 +52,7 @@ class Conversions:
             for each in versions
             if (digest := digests.get(each, "")) in known or digest.startswith(guest.OWN) and each[0] in of_packs
         }
-        _check_sizes([each[0] for each in versions if each not in kept and _is_pickle(each[0])])
+        _check_sizes([each[0] for each in versions if each not in kept and _is_read(each[0], each[0] in of_packs)])
         results = {each: kept.get(each) or _convert(each[0], each[0] in of_packs) for each in versions}
         digests = {**digests, **{each: converted.digest for each, converted in results.items()}}
         self._digests = dict(list(digests.items())[-guest.MAX_FILES :])
@@ -66,13 +66,15 @@ def _check_sizes(paths: list[str]) -> None:
         raise guest.Refused(f"{name} is the largest of this job's pickle files, which exceed {limit} MiB. {ADVICE}")
 
 
-def _is_pickle(path: str) -> bool:
-    return path.lower().endswith(guest.PICKLE_EXTENSIONS)
+def _is_read(path: str, is_of_pack: bool) -> bool:
+    """Returns whether this PC tries to convert a file."""
+    is_pickle = path.lower().endswith(guest.PICKLE_EXTENSIONS)
+    return is_pickle and not (is_of_pack and os.path.getsize(path) > MAX_CONVERTED_BYTES)
 
 
 def _convert(path: str, is_of_pack: bool) -> Converted:
     try:
-        if _is_pickle(path):
+        if _is_read(path, is_of_pack):
             return _read_pickle(path)
         raise guest.Refused(f"{os.path.basename(path)} is no safetensors or GGUF file")
     except guest.Refused:
