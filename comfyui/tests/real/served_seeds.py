@@ -14,6 +14,7 @@ With --suite node-outputs, it compares sequences of edited prompts on a second G
 --suite shared-steps compares prompts whose steps two GPUs share, as the check SharedSteps does.
 --suite laptop runs workflows whose files only another PC has, as the check LaptopWithGuest does.
 --suite laptop-packs repeats that with rgthree-comfy from the folder --packs, and adds its LoRA loaders.
+--suite own-models has a guest load the pickle of Frame-Interpolation, from the folder --packs, from its own PC.
 --suite versions has a PC with the release in --other-comfyui prove itself, and then serve.
 --suite wine-guest needs Wine, so `make test-windows WINDOWS_TESTS=guest` runs it.
 """
@@ -34,6 +35,7 @@ from served.checks import DEFAULT_SEEDS, ServedPrompts, parse_seeds
 from served.guests import GuestPrompts
 from served.wine_guest import WineGuest
 from two_pcs.laptop import LaptopWithGuest, LaptopWithPacks
+from two_pcs.own_models import OwnModels
 from two_pcs.versions import OtherRelease
 
 SUITES = {
@@ -46,6 +48,7 @@ SUITES = {
     "shared-steps": SharedSteps,
     "laptop": LaptopWithGuest,
     "laptop-packs": LaptopWithPacks,
+    "own-models": OwnModels,
     "versions": OtherRelease,
     "wine-guest": WineGuest,
 }
@@ -65,11 +68,11 @@ def main():
     case = SUITES[options.suite]
     case.options = options
     options.only = options.only or ["test_seeds" if hasattr(case, "test_seeds") else "test"]
-    needs_packs = case in (RealPacks, LaptopWithPacks)
+    needs_packs = case in (RealPacks, LaptopWithPacks, OwnModels)
     if needs_packs and not options.packs:
         parser.error(f"the suite {options.suite} needs --packs")
     if options.packs and not needs_packs:
-        parser.error(f"the suite {options.suite} loads no packs: omit --packs, or choose real-packs or laptop-packs")
+        parser.error(f"the suite {options.suite} loads no packs: omit --packs, or see --help for one that does")
     if case is OtherRelease and not options.other_comfyui:
         parser.error("the suite versions needs --other-comfyui")
     names = unittest.defaultTestLoader.getTestCaseNames(case)
