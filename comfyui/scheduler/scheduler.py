@@ -41,7 +41,6 @@ HANDLERS: dict[type[events.Event], Callable[[State, Any], None]] = {
     events.GuestRefused: child_events.refuse_guests,
     events.GuestVersionRead: checks.note_version,
     events.GuestClassesRead: checks.note_classes,
-    events.ReplacementsRead: checks.note_replacements,
     events.ReferenceMade: checks.keep_reference,
     events.GuestClosed: child_events.note_closed_guest,
     events.JobPrepared: child_events.send_job,

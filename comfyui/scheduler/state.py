@@ -269,12 +269,11 @@ class State:
         """Returns the kind of job that a GPU gets.
 
         A consenting guest counts as equipped once its classes are known, or if it would otherwise get no job. Proofs of
-        other code cover only a consenting guest's job, and shared steps need ComfyUI's own data.
+        another version cover only a consenting guest's job, and shared steps need ComfyUI's own data.
         """
         listed = self.household.find(gpu)
         kind = listed.worker_kind if listed else WorkerKind.LOCAL
-        has_other_code = gpu in self.proofs.versions or gpu in self.proofs.replacements
-        if kind is not WorkerKind.CONSENTING or shares_steps or has_other_code or plan.missing_files:
+        if kind is not WorkerKind.CONSENTING or shares_steps or gpu in self.proofs.versions or plan.missing_files:
             return kind
         has_job = gpu in plan.equipped_jobs and plan.find_job(WorkerKind.EQUIPPED, gpu) is not None
         is_preferred = has_job and not self.backoffs.is_suspended(backoffs.identify_equipped(plan, gpu))

@@ -9,12 +9,13 @@ served_seeds.py --comfyui DIR --distorch FILE --seeds 1-300
 With --suite node-outputs, it compares sequences of edited prompts on a second GPU, as the check NodeOutputs does.
 --suite guest has a guest child compute prompts on the CPU, as the check GuestPrompts does.
 --suite real-packs runs the workflows of the third-party packs in the folder --packs.
+--suite guest-packs has another PC's guest compute those workflows.
 --suite essentials runs the switch's part of make test-comfyui-update.
 --suite devices runs workflows that choose the second GPU for a VAE or an encoder, as the check ChosenDevices does.
 --suite shared-steps compares prompts whose steps two GPUs share, as the check SharedSteps does.
 --suite laptop runs workflows whose files only another PC has, as the check LaptopWithGuest does.
 --suite laptop-packs repeats that with rgthree-comfy from the folder --packs, and adds its LoRA loaders.
---suite own-models has a guest load the pickle of Frame-Interpolation, from the folder --packs, from its own PC.
+--suite pickle-packs has a guest load the pickle of Frame-Interpolation, from the folder --packs, from its own PC.
 --suite versions has a PC with the release in --other-comfyui prove itself, and then serve.
 --suite wine-guest needs Wine, so `make test-windows WINDOWS_TESTS=guest` runs it.
 """
@@ -36,6 +37,7 @@ from served.guests import GuestPrompts
 from served.wine_guest import WineGuest
 from two_pcs.laptop import LaptopWithGuest, LaptopWithPacks
 from two_pcs.own_models import OwnModels
+from two_pcs.real_packs import GuestWithPacks
 from two_pcs.versions import OtherRelease
 
 SUITES = {
@@ -43,12 +45,13 @@ SUITES = {
     "guest": GuestPrompts,
     "node-outputs": NodeOutputs,
     "real-packs": RealPacks,
+    "guest-packs": GuestWithPacks,
     "essentials": Essentials,
     "devices": ChosenDevices,
     "shared-steps": SharedSteps,
     "laptop": LaptopWithGuest,
     "laptop-packs": LaptopWithPacks,
-    "own-models": OwnModels,
+    "pickle-packs": OwnModels,
     "versions": OtherRelease,
     "wine-guest": WineGuest,
 }
@@ -68,11 +71,11 @@ def main():
     case = SUITES[options.suite]
     case.options = options
     options.only = options.only or ["test_seeds" if hasattr(case, "test_seeds") else "test"]
-    needs_packs = case in (RealPacks, LaptopWithPacks, OwnModels)
+    needs_packs = case in (RealPacks, GuestWithPacks, LaptopWithPacks, OwnModels)
     if needs_packs and not options.packs:
         parser.error(f"the suite {options.suite} needs --packs")
     if options.packs and not needs_packs:
-        parser.error(f"the suite {options.suite} loads no packs: omit --packs, or see --help for one that does")
+        parser.error(f"the suite {options.suite} loads no packs: omit --packs, or choose a suite that ends in -packs")
     if case is OtherRelease and not options.other_comfyui:
         parser.error("the suite versions needs --other-comfyui")
     names = unittest.defaultTestLoader.getTestCaseNames(case)
