@@ -10,6 +10,7 @@ start.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from ...prompts.plan import Plan
@@ -46,6 +47,7 @@ class Proofs:
         self.unchecked: frozenset[str] = frozenset()  # The GPUs that are due for a spot check of the reference.
         self.ended_checks = 0  # The number of repeats so far. It outdates a reading of those GPUs.
         self.versions: dict[str, GuestVersion] = {}  # By GPU: those of the guests with other sources of ComfyUI.
+        self.lacking_classes: dict[str, Mapping[str, str]] = {}  # By the GPU of a consenting guest. See Gaps.classes.
         self._proven: set[object] = set()
 
     def is_proven(self, subject: Subject) -> bool:

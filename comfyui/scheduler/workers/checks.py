@@ -73,6 +73,12 @@ def note_version(state: State, event: events.GuestVersionRead) -> None:
         _withdraw_unproven(state, event.gpu)
 
 
+def note_classes(state: State, event: events.GuestClassesRead) -> None:
+    if state.proofs.lacking_classes.get(event.gpu) != event.lacking:
+        state.proofs.lacking_classes[event.gpu] = event.lacking
+        state.outdate_plans(includes_latest=True)
+
+
 def _withdraw_unproven(state: State, gpu: str) -> None:
     """Withdraws the jobs that have begun before their worker's code was known, without a backoff."""
     for job in state.list_active_jobs():

@@ -15,6 +15,7 @@ With --suite node-outputs, it compares sequences of edited prompts on a second G
 --suite shared-steps compares prompts whose steps two GPUs share, as the check SharedSteps does.
 --suite laptop runs workflows whose files only another PC has, as the check LaptopWithGuest does.
 --suite laptop-packs repeats that with rgthree-comfy from the folder --packs, and adds its LoRA loaders.
+--suite pickle-packs has a guest load the pickle of Frame-Interpolation, from the folder --packs, from its own PC.
 --suite versions has a PC with the release in --other-comfyui prove itself, and then serve.
 --suite wine-guest needs Wine, so `make test-windows WINDOWS_TESTS=guest` runs it.
 """
@@ -35,6 +36,7 @@ from served.checks import DEFAULT_SEEDS, ServedPrompts, parse_seeds
 from served.guests import GuestPrompts
 from served.wine_guest import WineGuest
 from two_pcs.laptop import LaptopWithGuest, LaptopWithPacks
+from two_pcs.own_models import OwnModels
 from two_pcs.real_packs import GuestWithPacks
 from two_pcs.versions import OtherRelease
 
@@ -49,6 +51,7 @@ SUITES = {
     "shared-steps": SharedSteps,
     "laptop": LaptopWithGuest,
     "laptop-packs": LaptopWithPacks,
+    "pickle-packs": OwnModels,
     "versions": OtherRelease,
     "wine-guest": WineGuest,
 }
@@ -68,7 +71,7 @@ def main():
     case = SUITES[options.suite]
     case.options = options
     options.only = options.only or ["test_seeds" if hasattr(case, "test_seeds") else "test"]
-    needs_packs = case in (RealPacks, GuestWithPacks, LaptopWithPacks)
+    needs_packs = case in (RealPacks, GuestWithPacks, LaptopWithPacks, OwnModels)
     if needs_packs and not options.packs:
         parser.error(f"the suite {options.suite} needs --packs")
     if options.packs and not needs_packs:
