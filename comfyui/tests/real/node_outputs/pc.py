@@ -40,7 +40,7 @@ class PC(pc.PC):
         self._sizes = sizes
         self._real_packs = real_packs
         self._read_defaults = functools.cache(self._ask_defaults)
-        super().__init__(checkout, distorch, folder)
+        super().__init__(checkout, distorch, folder, {"UNEQUAL_FILE": str(folder / "gpu/unequal")})
 
     def install(self, checkout, folder, models):
         """The packs are copied, because in the repository they would be distorch's code."""

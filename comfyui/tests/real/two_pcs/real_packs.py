@@ -6,6 +6,7 @@
 import argparse
 import shutil
 import unittest
+from typing import Any
 
 import numpy
 from node_outputs import real_packs
@@ -16,10 +17,12 @@ from .home import Build, Home, Result
 
 # Only the sender has these. Easy-Use replaces functions of ComfyUI, and the others do so while their nodes run.
 SENDERS_PACKS = ("ComfyUI-AnimateDiff-Evolved", "ComfyUI-Easy-Use", "ComfyUI-Inspire-Pack", "ComfyUI-VideoHelperSuite")
+PACKS_MODELS = "custom_nodes/ComfyUI-Frame-Interpolation/ckpts"
+WORKFLOWS = (plain, real_packs.fp8_with_lora, *real_packs.WORKFLOWS)
 
 
 class GuestWithPacks(unittest.TestCase):
-    options: argparse.Namespace  # It has comfyui, distorch, packs and folder.
+    options: argparse.Namespace  # It has comfyui, distorch, packs, folder and only.
 
     @classmethod
     def setUpClass(cls) -> None:
@@ -29,26 +32,31 @@ class GuestWithPacks(unittest.TestCase):
         cls.addClassCleanup(home.stop)
         home.den.write_models()
         shutil.copytree(home.den.models, home.attic.models, dirs_exist_ok=True)
+        shutil.copytree(home.den.base / PACKS_MODELS, home.attic.base / PACKS_MODELS, dirs_exist_ok=True)
+        chosen = (build for build in WORKFLOWS if any(part in name_test(build) for part in options.only))
+        cls.alone = {build: cls.compute(build, "alone") for build in chosen}
         home.start_agents()
         home.wait("attic is ready", lambda: home.read_status()["readiness"]["state"] == "ready")
 
-    def run_on(self, place: str, build: Build) -> tuple[Result, int]:
+    @classmethod
+    def compute(cls, build: Build, tag: str, **extra_data: Any) -> tuple[Result, int]:
         """Returns a result with newly loaded models, and the number of matrix products on den's GPU."""
-        comfy = self.home.den.comfy
-        comfy.post("/settings", {"distorch.route": place})
-        before = comfy.get("/meter")["products"]
-        (result,) = self.home.den.run_queue(build, [1], f"{self.id()} {place}")
-        self.assertEqual(result.error, "")
-        return result, comfy.get("/meter")["products"] - before
+        den = cls.home.den
+        before = den.comfy.get("/meter")["products"]
+        (result,) = den.run_queue(build, [1], f"{tag} {build.__name__}", **extra_data)
+        return result, den.comfy.get("/meter")["products"] - before
 
     def assert_served(self, build: Build) -> None:
-        self.home.den.comfy.post("/distorch/retry", {})  # Two misses in a row would suspend the workflow's jobs.
-        served, served_products = self.run_on("attic", build)
-        details = f"{self.home.read_status()['note']}\n{self.home.den.comfy.process.tail()}"
-        alone, products = self.run_on("here", build)
+        alone, products = self.alone[build]
+        served, served_products = self.compute(build, "served", distorch_run_on="attic")
+        self.assertEqual((alone.error, served.error), ("", ""))
         numpy.testing.assert_array_equal(served.values, alone.values)
-        self.assertLess(served_products, MAX_LOCAL_SHARE * products, details)
+        self.assertLess(served_products, MAX_LOCAL_SHARE * products, self.home.read_status()["note"])
 
 
-for workflow in (plain, *real_packs.WORKFLOWS):
-    setattr(GuestWithPacks, f"test_{workflow.__name__}", lambda self, build=workflow: self.assert_served(build))
+def name_test(build: Build) -> str:
+    return f"test_{build.__name__}"
+
+
+for workflow in WORKFLOWS:
+    setattr(GuestWithPacks, name_test(workflow), lambda self, build=workflow: self.assert_served(build))

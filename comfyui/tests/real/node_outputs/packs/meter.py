@@ -3,7 +3,8 @@
 
 """Counts the matrix products on this process's simulated GPU, and writes the model files.
 
-While the file "unequal" exists, a child's products differ by rounding, as those of another model of GPU do.
+While the file in the variable UNEQUAL_FILE exists, a child's products differ by rounding, as those of another model of
+GPU do. A guest gets no such variable, because it refuses a node that asks about a file of its own PC.
 """
 
 import gc
@@ -21,7 +22,7 @@ import torch
 from aiohttp import web
 from safetensors.torch import save_file
 
-UNEQUAL_FILE = os.path.join(os.environ["SIMULATED_GPU"], "unequal")
+UNEQUAL_FILE = os.environ.get("UNEQUAL_FILE")
 
 kernels = sys.modules["simulated_device_kernels"]
 kernels.product_count = 0  # In a variable of this pack, it would be state that each node changes.
@@ -29,7 +30,7 @@ kernels.product_count = 0  # In a variable of this pack, it would be state that 
 
 def count(product):
     kernels.product_count += 1
-    if os.environ.get("DISTORCH_LOOKAHEAD_CHILD") and os.path.exists(UNEQUAL_FILE):
+    if UNEQUAL_FILE and os.environ.get("DISTORCH_LOOKAHEAD_CHILD") and os.path.exists(UNEQUAL_FILE):
         product.mul_(1 + torch.finfo(product.dtype).eps)
 
 
