@@ -13,7 +13,7 @@ import os
 import random
 import types
 import weakref
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from typing import Any
 
 import numpy as np
@@ -96,10 +96,12 @@ class Describer:
         inherited: Mapping[int, str] | None = None,
         ignored: Container[int] = (),
         received: ReceivedModels | None = None,
+        name_file: Callable[[str], str] = str,
     ) -> None:
         """inherited names the input that has brought an object, by the object's id. The ids in ignored never count.
 
         Lists, dictionaries and patchers are described even if they are inherited, because nodes add to them in place.
+        name_file returns the text by which the path of a model's file counts.
         """
         self.models: list[torch.nn.Module] = []  # Those that are not inherited, and whose file is unknown.
         self.paths: dict[torch.nn.Module, list[str]] = {}  # The files of the other models that are not inherited.
@@ -109,6 +111,7 @@ class Describer:
         self._inherited = inherited or {}
         self._ignored = ignored
         self._received = received
+        self._name_file = name_file
         self._enclosing: set[int] = set()
         self._seen: dict[int, Any] = {}  # It keeps the objects alive, so that no id repeats.
         self._is_exact = False
@@ -216,9 +219,10 @@ class Describer:
         name = type(patcher.model).__name__ if changes is None else self._inherited.get(id(model))
         # The lineage of an inherited model has its files, whose paths differ on another PC.
         files = None if id(patcher.model) in self._inherited else _list_loaded_files(patcher)
-        self._add_all("model", [name, files, self._inherited.get(id(patcher.model))])
-        if files:
-            self.paths[patcher.model] = list(map(str, files)) if isinstance(files, list) else [files]
+        paths = list(map(str, files)) if isinstance(files, list) else [files] if files else []
+        self._add_all("model", [name, list(map(self._name_file, paths)), self._inherited.get(id(patcher.model))])
+        if paths:
+            self.paths[patcher.model] = paths
         elif id(patcher.model) not in self._inherited:
             self.models.append(patcher.model)
         self._seen[id(patcher.model)] = patcher.model

@@ -16,8 +16,6 @@ import types
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-import torch
-
 from ...comfy_internals.host import provenance
 from ...prompts import graph
 from ..calls import model_state, pack_code

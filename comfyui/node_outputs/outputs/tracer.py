@@ -52,12 +52,17 @@ class Tracer:
     """Only the thread that executes nodes uses it."""
 
     def __init__(
-        self, stamp_files: Callable[[graph.Node], Any], read_prompt: Callable[[], graph.Prompt], call_keys: Keys
+        self,
+        stamp_files: Callable[[graph.Node], Any],
+        read_prompt: Callable[[], graph.Prompt],
+        call_keys: Keys,
+        is_guest: bool = False,
     ) -> None:
         """read_prompt returns the running prompt, in whose nodes ComfyUI stores the results of IS_CHANGED."""
         self.code = ReplacedCode()
         self.variables = OwnVariables()
         self.call_keys = call_keys
+        self._is_guest = is_guest
         self._read_prompt = read_prompt
         self._stamp_files = stamp_files
         self._model_stamps = ModelStamps(stamp_files)
@@ -168,12 +173,22 @@ class Tracer:
         is_listed_loader = pack_code.is_of_pack(cls) and self.call_keys.tracker.is_replaceable_loader(cls)
         if not has_only_own_code(cls) and not is_listed_loader:
             hidden = (value for name in _list_hidden(cls) for value in inputs.get(name, ()))
-            describer = Describer(made, inherited, {id(instance), *map(id, hidden)}, received.models)
+            name_file = functools.partial(self._name_file, list_visible(cls, inputs))
+            describer = Describer(made, inherited, {id(instance), *map(id, hidden)}, received.models, name_file)
             describer.add_outputs(listed)
             made.has_pack_code |= describer.has_pack_code
             made.weights = [sample for model in describer.models for sample in self._sample_weights(model)]
             made.sources += self._describe_outdated(cls, inputs, describer)
         return made
+
+    def _name_file(self, inputs: Inputs, path: str) -> str:
+        """Returns the input that names a loaded file, or else its path. A guest has that file in a folder of its own."""
+        parts = path.replace("\\", "/").split("/")
+        for name in sorted(value for listed in inputs.values() for value in listed if type(value) is str):
+            compared = name.replace("\\", "/").split("/")[-1 if self._is_guest else 0 :]
+            if parts[-len(compared) :] == compared:
+                return name
+        return path
 
     def _describe_outdated(self, cls: Any, inputs: Inputs, describer: Describer) -> list[Lineage]:
         """A key has the present stamps of a node's files, so a model from before their change needs the old ones."""

@@ -80,7 +80,7 @@ class UnusedCode:
         return False
 
     def _may_have_used(self, label: str, value: Any) -> bool:
-        """A function counts by its execution. A class, a built-in function or a missing name also counts by its name."""
+        """A function counts by its execution. A class, a built-in function or a missing one also counts by its name."""
         layers = _list_layers(value)
         methods = (layer for each in layers if isinstance(each, type) for layer in _list_methods(each))
         functions = [layer for layer in (*layers, *methods) if type(layer) is types.FunctionType]

@@ -128,6 +128,21 @@ class Keys(Traced):
                 kept = load_from(path)
                 self.assertEqual(self.compare(own, self.run_node(loader, name=["a.safetensors"])), expected)
 
+    def test_the_file_that_a_packs_loader_names_may_have_another_folder_on_a_guest(self):
+        def load_from(path, is_guest=False):
+            def loader(name):
+                model = load()
+                model.cached_patcher_init = (load, (path,))
+                return model
+
+            self.tracer._is_guest = is_guest
+            return self.run_node(loader, name=["xl\\a.safetensors"])
+
+        own = load_from("C:\\models\\xl\\a.safetensors")
+        others = [load_from(f"/copies/{name}.safetensors", is_guest=True) for name in "ab"]
+        others.append(load_from("C:\\models\\old\\a.safetensors"))
+        self.assertEqual([self.compare(own, other) for other in others], ["", "loader", "loader"])
+
     def test_hidden_inputs_do_not_count(self):
         self.assertEqual(self.make_key(seed=[1], prompt=[{"a": 1}]), self.make_key(seed=[1], prompt=[object()]))
 

@@ -119,7 +119,7 @@ class Worker:
         direct = DirectCalls(NoiseSupply(self._questions.draw, is_on_cpu, setup["comfyuis_kind"]), take_denial)
         self._own_classes = frozenset(nodes.NODE_CLASS_MAPPINGS) - known_classes
         defer = self._sender.defer if self._gate else None
-        tracer = Tracer(identify_files, lambda: self._job["prompt"], call_keys)
+        tracer = Tracer(identify_files, lambda: self._job["prompt"], call_keys, self._gate is not None)
         tracer.install()
         self._code = tracer.code
         is_supplied = self._gate.is_supplied if self._gate else None

@@ -110,7 +110,8 @@ def set_precision(bits):
     """Returns a workflow that sets PyTorch's default dtype, and samples nothing."""
 
     def build(g):
-        g.add("PreviewAny", source=g.add("Set Precision", latent_image=g.make_latent(), precision=bits, set_default=True))
+        latent = g.add("Set Precision", latent_image=g.make_latent(), precision=bits, set_default=True)
+        g.add("PreviewAny", source=latent)
         return g.make_image()
 
     return build

@@ -19,6 +19,8 @@ from .home import Build, Home, Result
 SENDERS_PACKS = ("ComfyUI-AnimateDiff-Evolved", "ComfyUI-Easy-Use", "ComfyUI-Inspire-Pack", "ComfyUI-VideoHelperSuite")
 PACKS_MODELS = "custom_nodes/ComfyUI-Frame-Interpolation/ckpts"
 WORKFLOWS = (plain, real_packs.fp8_with_lora, *real_packs.WORKFLOWS)
+# These nodes stay in ComfyUI, because they read their pack's settings. A guest reads no such file of its own PC.
+OWN_FILES = {real_packs.face_detailer: "impact-pack.ini"}
 
 
 class GuestWithPacks(unittest.TestCase):
@@ -51,7 +53,11 @@ class GuestWithPacks(unittest.TestCase):
         served, served_products = self.compute(build, "served", distorch_run_on="attic")
         self.assertEqual((alone.error, served.error), ("", ""))
         numpy.testing.assert_array_equal(served.values, alone.values)
-        self.assertLess(served_products, MAX_LOCAL_SHARE * products, self.home.read_status()["note"])
+        note = self.home.read_status()["note"]
+        if build in OWN_FILES:
+            self.assertIn(OWN_FILES[build], note)
+        else:
+            self.assertLess(served_products, MAX_LOCAL_SHARE * products, note)
 
 
 def name_test(build: Build) -> str:
