@@ -125,7 +125,7 @@ class UsedFiles:
         """Without allows_models, it accepts only missing files."""
         self._allows_models = allows_models
         self._roots = list_roots(packs)
-        self._used: dict[str, tuple[str, tuple[int, ...]]] = {}  # By name: the path, and its stamp at the first use.
+        self._used: dict[str, tuple[str, tuple[int, ...]]] = {}  # By name: the path, and its stamp at each use.
 
     def list_readable(self) -> list[str]:
         return [path for _, folder in self._roots for path in list_models(folder) if os.access(path, os.R_OK)]
@@ -136,7 +136,9 @@ class UsedFiles:
             for folder in (root, os.path.realpath(root)):
                 if path.startswith(prefix := os.path.join(folder, "")) and _has_fingerprint(path, folder):
                     parts = path.removeprefix(prefix).split(os.sep)
-                    self._used.setdefault("/".join([label, *parts]), (path, file_stamps.stamp(path)))
+                    name, stamp = "/".join([label, *parts]), file_stamps.stamp(path)
+                    if self._used.setdefault(name, (path, stamp))[1] != stamp:
+                        self._used[name] = path, CHANGED
                     return _show(root, parts)
         return ""
 
@@ -145,7 +147,7 @@ class UsedFiles:
 
     def read_fingerprints(self) -> Stamps:
         return {
-            name: _read_fingerprint(path) if file_stamps.stamp(path) == stamp else CHANGED
+            name: stamp and (_read_fingerprint(path) if file_stamps.stamp(path) == stamp else CHANGED)
             for name, (path, stamp) in list(self._used.items())
         }
 

@@ -47,6 +47,13 @@ class TwoPCs(unittest.TestCase):
         self.write("a.pth", b"22", None)
         self.assertIsNotNone(self.compare("a.pth"))
 
+    def test_a_model_that_appears_counts_as_missing_until_it_is_used(self):
+        self.write("a.pth", None, None)
+        self.compare("a.pth")
+        self.write("a.pth", b"1", None)
+        self.assertIsNone(self.compare())
+        self.assertIsNotNone(self.compare("a.pth"))
+
     def test_an_onnx_model_counts_with_its_external_weights(self):
         self.write("a.onnx", b"location a.data", b"location a.data")
         self.write("other.data", b"1", b"2")

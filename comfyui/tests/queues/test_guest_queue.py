@@ -271,7 +271,7 @@ class GuestWithAllNodes(GuestScene):
         # Both PCs have one folder here. This node does not look again, as if its pack had kept the answer.
         prompt = make_guest_prompt(sampler=make_sampler("ListingSampler", model=["lora", 0]))
         self.assertEqual(self.comfyui.run(prompt, distorch_run_on=OTHER_PC).local_steps, STEPS)
-        cause = f"optionalsettings/settings/config.json, which {OTHER_PC} lacks"
+        cause = f"optional_settings/settings/config.json, which {OTHER_PC} lacks"
         self.comfyui.wait_until("the log names the file", lambda: cause in self.comfyui.read_log())
         self.comfyui.request("/distorch/retry", {})
 
