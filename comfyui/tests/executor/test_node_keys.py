@@ -128,6 +128,21 @@ class Keys(Traced):
                 kept = load_from(path)
                 self.assertEqual(self.compare(own, self.run_node(loader, name=["a.safetensors"])), expected)
 
+    def test_the_file_that_a_packs_loader_names_may_have_another_folder_on_a_guest(self):
+        def load_from(path, is_guest=False):
+            def loader(name):
+                model = load()
+                model.cached_patcher_init = (load, (path,))
+                return model
+
+            self.tracer._is_guest = is_guest
+            return self.run_node(loader, name=["xl\\a.safetensors"])
+
+        own = load_from("C:\\models\\xl\\a.safetensors")
+        others = [load_from(f"/copies/{name}.safetensors", is_guest=True) for name in "ab"]
+        others.append(load_from("C:\\models\\old\\a.safetensors"))
+        self.assertEqual([self.compare(own, other) for other in others], ["", "loader", "loader"])
+
     def test_hidden_inputs_do_not_count(self):
         self.assertEqual(self.make_key(seed=[1], prompt=[{"a": 1}]), self.make_key(seed=[1], prompt=[object()]))
 
@@ -268,6 +283,14 @@ class Changes(Traced):
         stock = self.tracer.code.describe()
         differences = [results.find_difference(describe(1), other) for other in (describe(1), describe(2), stock)]
         self.assertEqual(differences, ["", *["comfy.samplers.CFGGuider.sample"] * 2])
+
+    def test_a_scheduler_that_only_comfyui_knows_changes_the_key(self):
+        """KSampler would use its first scheduler instead."""
+        with mock.patch.object(comfy.samplers.KSampler, "SCHEDULERS", ["simple", "beta57"]):
+            own = [self.make_key(scheduler=[name]) for name in ("simple", "beta57")]
+        of_child = [self.make_key(scheduler=[name]) for name in ("simple", "beta57")]
+        causes = list(map(lineage.find_difference, own, of_child))
+        self.assertEqual(causes, ["", "the lookup of the sampler or scheduler beta57"])
 
 
 class Proxies(Traced):

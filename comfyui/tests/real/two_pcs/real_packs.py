@@ -1,0 +1,68 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The workflows of third-party node packs, which another PC's guest computes."""
+
+import argparse
+import shutil
+import unittest
+from typing import Any
+
+import numpy
+from node_outputs import real_packs
+from node_outputs.checks import plain
+from node_outputs.pc import MAX_LOCAL_SHARE
+
+from .home import Build, Home, Result
+
+# Only the sender has these. Easy-Use replaces functions of ComfyUI, and the others do so while their nodes run.
+SENDERS_PACKS = ("ComfyUI-AnimateDiff-Evolved", "ComfyUI-Easy-Use", "ComfyUI-Inspire-Pack", "ComfyUI-VideoHelperSuite")
+PACKS_MODELS = "custom_nodes/ComfyUI-Frame-Interpolation/ckpts"
+WORKFLOWS = (plain, real_packs.fp8_with_lora, *real_packs.WORKFLOWS)
+# These nodes stay in ComfyUI, because they read their pack's settings. A guest reads no such file of its own PC.
+OWN_FILES = {real_packs.face_detailer: "impact-pack.ini"}
+
+
+class GuestWithPacks(unittest.TestCase):
+    options: argparse.Namespace  # It has comfyui, distorch, packs, folder and only.
+
+    @classmethod
+    def setUpClass(cls) -> None:
+        options = cls.options
+        both, only_den = ([options.packs / name for name in names] for names in (real_packs.PACKS, SENDERS_PACKS))
+        home = cls.home = Home(options, cls.__name__, [options.comfyui] * 2, ["rtx3060"] * 2, both, only_den)
+        cls.addClassCleanup(home.stop)
+        home.den.write_models()
+        shutil.copytree(home.den.models, home.attic.models, dirs_exist_ok=True)
+        shutil.copytree(home.den.base / PACKS_MODELS, home.attic.base / PACKS_MODELS, dirs_exist_ok=True)
+        chosen = (build for build in WORKFLOWS if any(part in name_test(build) for part in options.only))
+        cls.alone = {build: cls.compute(build, "alone") for build in chosen}
+        home.start_agents()
+        home.wait("attic is ready", lambda: home.read_status()["readiness"]["state"] == "ready")
+
+    @classmethod
+    def compute(cls, build: Build, tag: str, **extra_data: Any) -> tuple[Result, int]:
+        """Returns a result with newly loaded models, and the number of matrix products on den's GPU."""
+        den = cls.home.den
+        before = den.comfy.get("/meter")["products"]
+        (result,) = den.run_queue(build, [1], f"{tag} {build.__name__}", **extra_data)
+        return result, den.comfy.get("/meter")["products"] - before
+
+    def assert_served(self, build: Build) -> None:
+        alone, products = self.alone[build]
+        served, served_products = self.compute(build, "served", distorch_run_on="attic")
+        self.assertEqual((alone.error, served.error), ("", ""))
+        numpy.testing.assert_array_equal(served.values, alone.values)
+        note = self.home.read_status()["note"]
+        if build in OWN_FILES:
+            self.assertIn(OWN_FILES[build], note)
+        else:
+            self.assertLess(served_products, MAX_LOCAL_SHARE * products, note)
+
+
+def name_test(build: Build) -> str:
+    return f"test_{build.__name__}"
+
+
+for workflow in WORKFLOWS:
+    setattr(GuestWithPacks, name_test(workflow), lambda self, build=workflow: self.assert_served(build))
