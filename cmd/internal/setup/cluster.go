@@ -220,7 +220,11 @@ func summariseNode(n *pb.NodeStatus) flow.Node {
 	}
 	severities := map[pb.Finding_Severity]string{pb.Finding_WARNING: screen.Warning, pb.Finding_BROKEN: screen.Error}
 	for _, f := range n.Problems {
-		if severity, ok := severities[f.Severity]; ok {
+		if problems.IsAboutProtocol(f) {
+			node.HasOtherProtocol = true
+			what := node.Name + " has distorch " + node.Version + ", which does not work with the version on the other PC."
+			node.Problems = append(node.Problems, screen.Problem{Severity: screen.Error, What: what, Fix: flow.UpdateFix})
+		} else if severity, ok := severities[f.Severity]; ok {
 			node.HasFullGPU = node.HasFullGPU || f.Check == problems.CheckFullGPU
 			node.HasClosedPort = node.HasClosedPort || f.Check == problems.CheckPort
 			node.Problems = append(node.Problems, screen.Problem{Severity: severity, What: f.Text, Fix: adaptFix(f.Check, f.Mend)})

@@ -12,6 +12,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/distorch/distorch/cmd/internal/config"
 	"github.com/distorch/distorch/cmd/internal/setup/flow"
@@ -110,6 +111,23 @@ func TestNodeRecordsDecideTheScreen(t *testing.T) {
 		requireEqual(t, "firewall button", flow.Offers(attic, flow.AllowFirewall), tc.onSelf == screen.Failed)
 		if den.State != tc.onDen || attic.State != tc.onSelf || !strings.Contains(fmt.Sprint(attic), tc.text) {
 			t.Errorf("%v:\nden   %v\nattic %v", tc.attic, den, attic)
+		}
+	}
+}
+
+// Protocol 1 is that of 1a1024b5d. Such a PC reports no ComfyUI, but its fix is the upgrade.
+func TestScreenNamesThePCOfThePreviousRelease(t *testing.T) {
+	old := &pb.NodeRecord{Name: "attic", Version: "0.1", ProtocolMin: 1, ProtocolMax: 1}
+	attic := &pb.NodeStatus{Record: old, Problems: problems.List(problems.Node{Record: old}, time.Now())}
+	den := &pb.NodeStatus{Record: &pb.NodeRecord{Name: "den", Version: "0.2"}}
+	loft := &pb.NodeStatus{Record: &pb.NodeRecord{Name: "loft", Version: "0.2", DirectJobs: &pb.DirectJobs{HasCommand: true, Clients: []string{clientName}}}}
+	for text, nodes := range map[string][]*pb.NodeStatus{"ComfyUI works as usual meanwhile.": {den, attic}, "Press Run as usual.": {den, attic, loft}} {
+		cluster := summariseCluster(&pb.ListNodesResponse{Nodes: nodes}, "den", 0)
+		s := flow.Describe(flow.Facts{Role: flow.First, HasPeers: true, Child: flow.Child{Cluster: cluster}})
+		requireEqual(t, "the text", s.Text, text)
+		requireEqual(t, "the pairing", flow.Offers(s, flow.RemovePC+":attic"), true)
+		if len(s.Problems) != 1 || !strings.HasPrefix(s.Problems[0].What, "attic has distorch 0.1") || s.Problems[0].Fix != flow.UpdateFix {
+			t.Errorf("got the problems %+v, want one with the fix", s.Problems)
 		}
 	}
 }

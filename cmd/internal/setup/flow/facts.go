@@ -111,6 +111,8 @@ type Node struct {
 	Problems      []screen.Problem
 	// IsPausedForGame is true if the cause of the automatic pause is a busy GPU.
 	IsPausedForGame bool
+	// HasOtherProtocol is true if its version cannot work with the first PC's. Problems then has the fix.
+	HasOtherProtocol bool
 	// LacksComfyUI and RefusesJobs are the causes for which a sharing PC takes no queued prompts.
 	LacksComfyUI, RefusesJobs bool
 }

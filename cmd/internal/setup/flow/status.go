@@ -106,6 +106,9 @@ func describeNextClicks(nodes []Node) string {
 	return text.String()
 }
 
+// UpdateFix is the fix for PCs with different versions of distorch.
+const UpdateFix = "Update both PCs to the same version of distorch, and restart it or ComfyUI."
+
 // addNodes adds this PC's problems. On the first PC it also lists the others, with the cause if one cannot help.
 func addNodes(s screen.Screen, f Facts) screen.Screen {
 	self := f.Child.Cluster.Self
@@ -117,8 +120,8 @@ func addNodes(s screen.Screen, f Facts) screen.Screen {
 		addWarning(&s, "This PC uses only its CPU, which is much slower than a GPU.", "If it has a GPU, install the GPU's driver and restart the PC.")
 	}
 	for _, n := range f.Child.Cluster.Others {
-		if !n.IsAbsent && n.Version != self.Version {
-			addWarning(&s, n.Name+" has distorch "+n.Version+", and this PC has "+self.Version+".", "Update both PCs to the same version of distorch, and restart it or ComfyUI.")
+		if !n.IsAbsent && n.Version != self.Version && !n.HasOtherProtocol && !self.HasOtherProtocol {
+			addWarning(&s, n.Name+" has distorch "+n.Version+", and this PC has "+self.Version+".", UpdateFix)
 		}
 		if f.Role == First {
 			s.Actions = append(s.Actions, button(RemovePC+":"+n.Name, "Remove "+n.Name))

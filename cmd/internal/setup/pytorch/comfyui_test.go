@@ -235,6 +235,37 @@ func TestFailedUpdateKeepsTheInstallation(t *testing.T) {
 	}
 }
 
+// A killed installer leaves its folder, and the next attempt must use none of those files.
+func TestInstallationRestartsAfterAKill(t *testing.T) {
+	p, f := newFakePlan(t)
+	r := recipe.Recipe{Version: "0.50.0", Packs: []recipe.Pack{f.publishPack("good", "__init__.py", "code")}}
+	must(t, p.Install(t.Context(), ignoreProgress))
+	killed := ComfyUI{Number: 1, environment: p.dir}
+	must(t, errors.Join(os.MkdirAll(killed.packFolder("declined"), 0o755), os.WriteFile(filepath.Join(killed.source(), "main.py"), nil, 0o644)))
+	if c := InspectComfyUI(); c.Version != "" {
+		t.Fatalf("an incomplete installation counts: %+v", c)
+	}
+	must(t, p.InstallComfyUI(t.Context(), r, ignoreProgress))
+	if c := InspectComfyUI(); c.ID() != r.ID() || !c.HasPacks() || exists(killed.packFolder("declined"), ".") {
+		t.Errorf("after the second attempt: %+v", c)
+	}
+}
+
+func TestNetworkLostAfterComfyUIsDownloadKeepsThePacks(t *testing.T) {
+	p, f := newFakePlan(t)
+	first := recipe.Recipe{Version: "0.50.0", Packs: []recipe.Pack{f.publishPack("good", "__init__.py", "code")}}
+	must(t, p.InstallComfyUI(t.Context(), first, ignoreProgress))
+	f.publishComfyUI("0.51.0")
+	expectError(t, p.InstallComfyUI(t.Context(), recipe.Recipe{Version: "0.51.0", Packs: first.Packs}, func(r screen.Progress) {
+		if r.Text == "Downloading good" {
+			f.Close()
+		}
+	}), "Check the internet connection")
+	if c := InspectComfyUI(); c.ID() != first.ID() || !c.HasPacks() || !exists(c.packFolder("good"), "__init__.py") {
+		t.Errorf("after the failure: %+v", c)
+	}
+}
+
 func TestUpgradeReplacesTheOwnPackOffline(t *testing.T) {
 	p, f := newFakePlan(t)
 	must(t, p.InstallComfyUI(t.Context(), recipe.Recipe{Version: "0.50.0"}, ignoreProgress))
