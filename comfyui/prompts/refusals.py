@@ -32,7 +32,7 @@ class Obstacle(enum.Enum):
 
     # These keep a node from a guest's job.
     NOT_FOR_GUESTS = "{node} may not run for another PC"
-    NO_CONSENT = '{node} runs for another PC only after "Allow all installed nodes" on that PC'
+    NO_CONSENT = '{node} runs for another PC only after "Add node packs" or "Allow all installed nodes" on that PC'
     UNCONFINED_GUEST = (
         "that PC runs {node} only on Linux with Landlock and the latest distorch, "
         'or after "Allow all installed nodes" there'

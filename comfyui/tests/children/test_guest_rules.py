@@ -591,7 +591,7 @@ class Code(unittest.TestCase):
         own = {"comfyui": "a", "distorch": "b", "classes": {"Stack": "c"}, "follows_rule": True}
         stack = type("Stack", (), {"RELATIVE_PYTHON_MODULE": "custom_nodes.stacks"})
         self.enterContext(mock.patch.dict(nodes.NODE_CLASS_MAPPINGS, Stack=stack))
-        for classes, text in (({}, "Install the node pack stacks there"), ({"Stack": "x"}, "pack stacks on both")):
+        for classes, text in (({}, "install the node pack stacks"), ({"Stack": "x"}, "pack stacks on both")):
             self.assertIn(text, sources.find_difference(own, {**own, "classes": classes}, ["Stack"]))
 
     def test_a_change_of_the_messages_needs_a_decision_on_the_protocol_version(self):

@@ -79,7 +79,7 @@ def find_difference(own: messages.Sources, other: messages.Sources, classes: Col
         if name not in other["classes"] and not own["classes"][name]:
             return f"its node pack distorch does not accept the node {name}. Update it there"
         if name not in other["classes"]:
-            return f"its ComfyUI lacks the node {name}. Install {_name_pack(name)} there"
+            return f'its ComfyUI lacks the node {name}. Press "Add node packs" there, or install {_name_pack(name)}'
         if own["classes"][name] != other["classes"][name]:
             return f"its node {name} differs from this PC's. Update {_name_pack(name)} on both"
     return ""
