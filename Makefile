@@ -278,7 +278,7 @@ test-install: $(BIN)/distorch provide-page ## COMFYUI_DIR=DIR: the wheel, the cl
 KEEP ?= $(CACHE)/household
 test-household: $(if $(PROGRAM),,$(BIN)/distorch) provide-venv provide-comfyui-venv provide-page ## COMFYUI_DIR=DIR: the official templates on two ComfyUIs with simulated GPUs; SCENES=faults breaks them (Linux, as root)
 	@test -n "$(COMFYUI_DIR)" || { echo 'make test-household COMFYUI_DIR=DIR: DIR is a checkout of ComfyUI' >&2; exit 2; }
-	node test/setup/gpus.mjs --comfyui '$(COMFYUI_DIR)' --keep '$(KEEP)' $(if $(HOLD),--hold) $(if $(SLOWDOWN),--slowdown $(SLOWDOWN)) \
+	node test/setup/gpus.mjs --comfyui '$(COMFYUI_DIR)' --keep '$(KEEP)' $(if $(HOLD),--hold) \
 		$(if $(SECOND_VENV),--venv '$(SECOND_VENV)') $(if $(PACKS),--packs '$(PACKS)') --archive "$$($(MAKE) -s pack-archive PROGRAM='$(or $(PROGRAM),$(BIN)/distorch)' OUT='$(CACHE)/setup')" $(SCENES)
 
 DAYS ?= 1-500

@@ -7,7 +7,7 @@ import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { cpSync, existsSync, mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { join, relative } from "node:path";
-import { GPUPC, poll, scripts } from "./gpu_pc.mjs";
+import { GPUPC, poll, scripts, slowdown } from "./gpu_pc.mjs";
 import { python } from "./household.mjs";
 
 const marker = ".household"; // Only a folder with this file is emptied.
@@ -41,12 +41,9 @@ export class Household {
   #allPCs = [];
   pcs = [];
 
-  /**
-   * folder gets all state and logs. slowdown multiplies the waiting time of all GPUs. helper is the name of the GPU
-   * that samples ahead.
-   */
-  constructor(folder, slowdown, helper = "attic") {
-    Object.assign(this, { folder, slowdown, helper, checkout: join(folder, "checkout") });
+  /** folder gets all state and logs. helper is the name of the GPU that samples ahead. */
+  constructor(folder, helper = "attic") {
+    Object.assign(this, { folder, helper, checkout: join(folder, "checkout") });
   }
 
   /**
@@ -160,7 +157,7 @@ export class Household {
 
   /** Gives all GPUs the speed for a template. */
   setSpeed(template) {
-    const microseconds = Math.round(templates[template].tokenMicroseconds * this.slowdown);
+    const microseconds = Math.round(templates[template].tokenMicroseconds * slowdown);
     return Promise.all(this.pcs.map((pc) => pc.setGPU(`token_microseconds=${microseconds}`)));
   }
 

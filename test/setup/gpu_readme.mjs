@@ -17,7 +17,7 @@ const readyMilliseconds = 600_000; // Each process imports all node packs.
 
 /** Returns a household of new PCs, each with a clone and its program. Only the first one has models. */
 async function install(files, helper, modelsByPC) {
-  const household = new Household(files.folder, files.slowdown, helper);
+  const household = new Household(files.folder, helper);
   const origin = join(files.folder, "origin.git");
   publishTree(origin);
   for (const [name, models] of Object.entries(modelsByPC)) {

@@ -59,7 +59,7 @@ async function checkWithoutJobs(household, findWorker) {
 
 /** Gets the Household of the other scenes, and uses only its files. */
 export async function onePC(paired) {
-  const household = new Household(paired.folder, paired.slowdown, helper);
+  const household = new Household(paired.folder, helper);
   household.den = await paired.createPC("loft", models);
   household.pcs = [household.den];
   const pc = household.den;

@@ -17,7 +17,6 @@ const { values: options, positionals } = parseArgs({
     keep: text,
     venv: text,
     packs: text,
-    slowdown: text,
     hold: { type: "boolean" },
   },
   allowPositionals: true,
@@ -75,7 +74,7 @@ async function main() {
     console.error(`there is no scene ${unknown.join(" or ")}; choose from ${choices}`);
     return 2;
   }
-  const household = new Household(resolve(options.keep), Number(options.slowdown ?? 1));
+  const household = new Household(resolve(options.keep));
   const isSetUp = await report("set-up", async () => {
     const paths = [options.comfyui, options.archive, options.venv, options.packs];
     household.prepare(...paths.map((path) => path && resolve(path)));
