@@ -38,6 +38,7 @@ SLEEP_SECONDS = 30.0  # a polling loop that stops for longer than this was suspe
 MAX_ATTEMPT_SECONDS = 120.0  # that one attempt adds to a wait, because the PC may have slept meanwhile
 PAUSED = "paused"  # the error code
 OTHER_PROTOCOL = "other_protocol"  # a node's condition
+UNREACHABLE = "unreachable"  # another one
 # Every release of the farm submits prompts under such a client id.
 FARM_CLIENT = re.compile(r"distorch-[a-z2-7]{26,}")
 HAS_WAITED = "has_waited"  # an error's detail, so that an enclosing loop does not wait again
@@ -185,8 +186,9 @@ class Waiter:
                 try:
                     return attempt()
                 except ClusterError as e:
+                    is_first = waited is None
                     waited = waited or _Stopwatch(self._clock)
-                    if not self._wait(e, waited, find_client, call, needs_pc(e)):
+                    if not self._wait(e, waited, find_client, call, needs_pc(e), is_first):
                         raise
         finally:
             self._clear()
@@ -198,6 +200,7 @@ class Waiter:
         find_client: Callable[[], Client],
         call: Call | None,
         needs_pc: bool,
+        is_first: bool,
     ) -> bool:
         """Waits until the next attempt is due, or returns False if none is. It raises an error at the limit."""
         if self._is_disabled or error.details.get(HAS_WAITED) or not (error.code == PAUSED or may_lack_pc(error)):
@@ -217,7 +220,7 @@ class Waiter:
         if error.code == "deadline":  # after the PC has slept, another thread is about to record that
             _run_cancellably(_pause, call)
         subject = _run_cancellably(
-            lambda own: self._find_subject(error, find_client, own, limit if needs_pc else 0), call
+            lambda own: self._find_subject(error, find_client, own, limit if needs_pc else 0, is_first), call
         )
         if not subject:
             return False
@@ -234,9 +237,14 @@ class Waiter:
         raise _give_up(error, subject, limit, gives_back) from None
 
     def _find_subject(
-        self, error: ClusterError, find_client: Callable[[], Client], call: Call, max_absent_seconds: float
+        self,
+        error: ClusterError,
+        find_client: Callable[[], Client],
+        call: Call,
+        max_absent_seconds: float,
+        is_first: bool,
     ) -> str:
-        """Returns what to wait for, or "" if the error is not due to an outage."""
+        """Returns what to wait for, or "" if the error is not due to an outage. is_first marks a wait's first error."""
         if error.code == PAUSED:
             pcs = (self._list_nodes(find_client, call) or {}).get("nodes") or []
             paused = " or ".join(pc["name"] for pc in pcs if pc.get("condition") == PAUSED)
@@ -253,7 +261,13 @@ class Waiter:
         if names := [name for name in names if not needed or name in needed]:
             self.record_outage()
             return ", ".join(names)
-        return "the cluster's PCs to return" if self._clock() < self._settled_at else ""
+        # A lost PC is unreachable until its lease expires, and only then absent. A firewall keeps it unreachable,
+        # so that wait is not extended.
+        unreachable = [pc["name"] for pc in listed.get("nodes") or [] if pc.get("condition") == UNREACHABLE]
+        names = [name for name in unreachable if (name in needed if needed else max_absent_seconds)]
+        if names and is_first:
+            self.record_outage()
+        return (", ".join(names) or "the cluster's PCs to return") if self._clock() < self._settled_at else ""
 
     def _list_nodes(self, find_client: Callable[[], Client], call: Call) -> dict[str, Any] | None:
         """Returns the answer of GET /v1/nodes, or None if the coordinator cannot answer."""

@@ -249,6 +249,29 @@ class Waiting(case.Connected):
         self.assert_right(self.sample(self.load()))
         self.assertIn("Waiting for attic, for up to 30 min: 5 GB short", self.texts)
 
+    def list_unreachable_pc(self, seconds):
+        """The PC is registered but unreachable for some seconds, and then absent."""
+
+        def list_nodes(*_):
+            if self.now < seconds:
+                return {"nodes": [{"name": "den"}, {"name": "attic", "condition": "unreachable"}]}
+            return {"nodes": [{"name": "den"}], "absent": [absent()]}
+
+        self.enterContext(mock.patch.object(endpoint_state.waiter, "_list_nodes", list_nodes))
+
+    def test_model_that_needs_a_lost_pc_whose_lease_has_not_expired(self):
+        self.list_unreachable_pc(20)
+        self.refuse_forwards(300, 409, "conflict", "no node can be used", {"feasible": False})
+        self.assert_right(self.sample(self.load()))
+        self.assertEqual({text.partition(",")[0] for text in self.texts if "Waiting" in text}, {"Waiting for attic"})
+
+    def test_pc_that_stays_unreachable_delays_the_error_only_briefly(self):
+        self.list_unreachable_pc(1e9)
+        self.refuse_forwards(1e9, 409, "conflict", "no node can be used", {"feasible": False})
+        with self.refused("no node can be used"):
+            self.sample(self.load())
+        self.assertEqual(self.now, outage.SETTLE_SECONDS)
+
     def test_other_errors_come_at_once(self):
         self.server.absent = [absent(seconds=86400)]
         for answer in (
