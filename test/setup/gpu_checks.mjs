@@ -69,11 +69,12 @@ export function listTrouble({ screen, lookahead = {}, limits = [], turned_off: t
 }
 
 /** Checks that Save a report has a record of each prompt, and a failure with its traceback, but nothing private. */
-export function checkReport(household, results, cause) {
+export function checkReport(household, results, cause, { hasTraceback = true } = {}) {
   const report = household.den.call("/distorch/report");
   for (const { id } of results) assert.ok(report.records.find((record) => record.id === id)?.reason, `no record ${id}`);
   const failure = report.failures.findLast(({ summary, error }) => cause.test(`${summary}. ${error}`));
-  assert.ok(failure?.traceback.length, `no traceback for ${cause} in ${JSON.stringify(report.failures)}`);
+  assert.ok(failure, `no ${cause} in ${JSON.stringify(report.failures)}`);
+  assert.ok(failure.traceback.length || !hasTraceback, `no traceback in ${JSON.stringify(failure)}`);
   const texts = Object.values(results[0].prompt).flatMap(({ inputs }) => (inputs.text?.split ? [inputs.text] : []));
   assert.ok(texts.length);
   for (const secret of [...texts.filter(Boolean), ...readSecrets(household.den)]) {

@@ -126,7 +126,7 @@ async function fullSecondGPU(household) {
   const { attic } = household;
   await household.warmUp("sdxl");
   await endGuest(household);
-  const cause = /other programs hold .* on attic/;
+  const cause = /^attic .*other programs hold the memory of its GPU/;
   const { sentence } = await withSetting(attic, "held_mib", attic.readFreeMemory(), () =>
     expectCause(household, cause),
   );
@@ -138,7 +138,7 @@ async function kernelError(household) {
   await household.warmUp("sdxl");
   const cause = /attic.*CUDNN_STATUS_EXECUTION_FAILED/;
   const { sentence, results } = await expectFault(household, household.attic, "child-kernel-error", cause);
-  checkReport(household, results, cause);
+  checkReport(household, results, /CUDNN_STATUS_EXECUTION_FAILED/);
   return sentence;
 }
 
@@ -155,9 +155,9 @@ async function lostPC(household) {
 
 async function childCrash(household) {
   await household.warmUp("sdxl");
-  const cause = /child process crashes.*exit code -11/;
+  const cause = /child process has crashed.*a signal has ended it/;
   const { sentence, results } = await expectFault(household, household.attic, "child-crash", cause);
-  checkReport(household, results, cause);
+  checkReport(household, results, cause, { hasTraceback: false }); // A guest's output stays on its PC.
   return sentence;
 }
 

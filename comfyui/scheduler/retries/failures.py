@@ -27,6 +27,7 @@ CHILD_MEMORY = "child_memory"  # a worker allocates memory
 TEST = "test"  # the smoke test runs
 PREPARE = "prepare"  # ComfyUI prepares a job
 NODE = "node"  # a node runs in a child
+KERNEL = "kernel"  # The GPU's driver or one of its libraries raises an error in a node.
 ADOPTION = "adoption"  # ComfyUI compares a job's nodes with its own
 # These stages depend on one workflow, and their errors may quote its prompt.
 WORKFLOW_STAGES = (PREPARE, NODE)
@@ -36,6 +37,7 @@ UNSHARED = "unshared"  # One GPU has computed all steps of a prompt that all sho
 COPY = "copy"  # The cluster cannot supply a job's files, or its GPU.
 RAM = "ram"  # A guest's PC lacks RAM. Nothing reports the end of that, so such failures expire.
 
+_KERNEL_ERROR = re.compile(r"\b(CUDA|cuDNN|HIP) error: (?!out of memory)|\bmiopenStatus")
 _FRAME = re.compile(r'File "([^"\n]+)", line (\d+),? in (\S+)')
 _BELOW_PACKAGES = re.compile(r".*/(?:site-packages|dist-packages|custom_nodes)/(.+)")
 _IN_COMFYUI = re.compile(r".*/((?:comfy|comfy_api|comfy_execution|comfy_extras)/.+)")
@@ -58,6 +60,11 @@ class Failure:
     def is_identical(self, other: Failure) -> bool:
         """Numbers are ignored, because an error may have an address, a duration or an amount of free memory."""
         return self.stage == other.stage and re.sub(r"\d+", "", self.text) == re.sub(r"\d+", "", other.text)
+
+
+def refine_stage(stage: str, error: str) -> str:
+    """Returns KERNEL for a node's error that is about the GPU instead of the workflow, and otherwise the stage."""
+    return KERNEL if stage == NODE and _KERNEL_ERROR.search(error) else stage
 
 
 def list_frames(traceback: str) -> tuple[str, ...]:

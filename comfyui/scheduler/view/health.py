@@ -61,6 +61,10 @@ def _find_current_failures(state: State) -> dict[Scope, Failure]:
         scope = backoffs.identify_direct(None, gpu.name)
         if gpu.uuid and state.backoffs.is_suspended(scope) and (cause := state.backoffs.find_cause(scope)):
             causes[scope] = cause
+        elif state.latest is not None:  # The latest workflow has crashed or hung the worker, or found a faulty GPU.
+            scope = backoffs.identify_direct(state.latest.plan, gpu.name)
+            if (cause := state.backoffs.find_cause(scope)) and cause.stage in (failures.KERNEL, failures.PROCESS):
+                causes[scope] = Failure(cause.stage, f"a job has failed on {gpu.name}", cause.text)
     for name in activities.list_stalled_gpus(state):
         causes[Scope(Attempt.WORK, name)] = Failure(failures.STALL, stalls.describe(name), "")
     return causes
@@ -73,12 +77,13 @@ def describe_failures(state: State) -> list[dict[str, Any]]:
     for scope, failure in current.items():
         gpus = {other.gpu for other, cause in current.items() if cause.summary == failure.summary}
         is_stopped = state.backoffs.is_suspended(scope)
+        is_brief = failure.stage == failures.RAM or scope.attempt is Attempt.DIRECT and bool(scope.work)
         fix = FIXES.get(failure.stage, DEFAULT_FIX)
         entries[failure.summary] = {
             "stage": failure.stage,
             "what": write_sentence(failure.summary, state),
             "error": failure.error,
-            "fix": f"{STOPPED} {fix}" if is_stopped and failure.stage != failures.RAM else fix,
+            "fix": f"{STOPPED} {fix}" if is_stopped and not is_brief else fix,
             "frames": list(failure.frames),
             "is_stopped": is_stopped,
             "gpus": [] if "" in gpus else sorted(gpus),

@@ -229,7 +229,7 @@ def _conclude(state: State, job: Job) -> None:
         running.has_had_chosen_job = False
         jobs.withdraw(state, job, "it was interrupted, and starts again")
     elif job.failure is not None and jobs.is_workers_fault(job) and not checks.may_have_caused_failure(job):
-        jobs.fail_direct(state, job, job.error, job.failure.stage)
+        jobs.fail_direct(state, job, job.error, failures.refine_stage(job.failure.stage, job.failure.error))
     elif job.purpose.is_for_prompt:
         if job.has_sampled:
             checks.accept_as_proof(state, job)

@@ -9,7 +9,6 @@ from collections.abc import Mapping
 
 from ...prompts import graph
 from ...prompts.plan import Cut, Plan, WorkerKind
-from ...sentences import capitalise
 from ..actions import DiscardJob, PrepareJob, Topic
 from ..queued import Held, Queued
 from ..reasons import Clause, Reason
@@ -106,7 +105,7 @@ def count_direct_failure(state: State, plan: Plan | None, gpu: str, reason: str,
     if state.backoffs.count(backoffs.identify_direct(plan, gpu), failures.Failure(stage, reason, "")):
         subject = "this workflow" if plan else "all jobs"
         state.outbox.log(f"ComfyUI's own code no longer computes {subject} on {gpu}, because {reason}", topic)
-        state.notes.latest = capitalise(Reason.NO_WORKER(gpu=gpu, cause=reason))
+        state.notes.latest = str(Reason.NO_WORKER(gpu=gpu, cause=reason))  # It begins with the GPU's name.
     else:
         state.notes.report(Reason.CHILD_RESTARTS(gpu=gpu, cause=reason), topic)
 

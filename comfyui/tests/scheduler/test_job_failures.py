@@ -54,6 +54,20 @@ class Jobs(Script):
         reason = self.state.records.recent[-1].reason
         self.assertEqual(reason, f"attic takes no queued prompts, because {KERNEL_ERROR.text}")
 
+    def test_only_a_fault_of_the_gpu_or_of_the_process_ends_the_readiness(self):
+        for failure, is_fault in (
+            (Failure("node", "node 3 failed", "RuntimeError: cuDNN error: CUDNN_STATUS_EXECUTION_FAILED"), True),
+            (Failure("process", "its child process has crashed", "a signal has ended it"), True),
+            (Failure("node", "node 3 failed", "ValueError: the size is odd"), False),
+        ):
+            with self.subTest(failure.error):
+                self.setUp()
+                self.fail_queues(failure, 1)
+                self.assertEqual(self.read_readiness().startswith("failed: A job has failed on attic"), is_fault)
+                listed = [(each["gpus"], each["error"]) for each in self.read_tab()["failures"]]
+                self.assertEqual(listed, [(["attic"], failure.text)] if is_fault else [])
+                self.assertNotIn("Attic", self.read_tab()["note"])
+
     def test_workflow_that_cannot_be_prepared_gets_three_attempts_until_its_gpu_is_updated(self):
         self.refusals = [{"error": "no file", "failure": Failure("prepare", "a file is missing", "OSError")}] * 9
         self.fail_queues(None, 6)

@@ -35,6 +35,7 @@ INTERRUPTIONS = {
     "replaced": LOST,
     "stalled": LOST,
 }
+FULL_GPU = "other programs hold the memory of its GPU. Close them"
 MAX_LAYER_CHARACTERS = 100
 MAX_CODE_CHARACTERS = 64
 DELIVERY_REPORTS = ("part", "node", "end")  # Only these may follow a job's "computed".
@@ -121,9 +122,7 @@ class Link:
         if is_control:
             return INTERRUPTIONS.get(message["code"]) or _describe_exit(message)
         if kind == "failed":
-            return failures.parse_failure(
-                {**message, "stage": failures.START, "summary": "ComfyUI's code cannot start there"}
-            )
+            return _describe_failed_start(message)
         if kind == "ready" and self.sources is None:
             self.sources = _parse_sources(message["sources"])
         elif kind == "draw":
@@ -197,6 +196,13 @@ def _parse_check(fields: Mapping[str, Any]) -> messages.KernelsChecked:
         fault = {"layer": layer, "error": float(given["error"]) if is_finite else None}
     code = str(fields["code"])[:MAX_CODE_CHARACTERS]
     return {"type": "checked", "id": int(fields["id"]), "code": code, "fault": fault}
+
+
+def _describe_failed_start(message: Mapping[str, Any]) -> failures.Failure:
+    """A guest that is starting has no model yet, so a lack of GPU memory is due to other programs."""
+    is_full = "out of memory" in message["error"]
+    summary = FULL_GPU if is_full else "ComfyUI's code cannot start there"
+    return failures.parse_failure({**message, "stage": failures.START, "summary": summary})
 
 
 def _describe_exit(message: Mapping[str, Any]) -> failures.Failure:
