@@ -148,7 +148,7 @@ class JobReader:
         seconds = (of_job.end or of_job.begin) - of_job.begin
         outcome = Outcome()
         outcome.record({"shares": json.dumps([{"node_name": self._job.gpu, "share": 1.0}])}, seconds)
-        outcome.note_job(line, seconds)
+        outcome.note_job(line, seconds, is_early)
         endpoint_state.cluster.last_image = outcome.finish("", {}, 0)
         log.info("distorch: %s", outcome.describe())
         outcome.show()

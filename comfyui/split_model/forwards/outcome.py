@@ -97,16 +97,18 @@ class Outcome:
         self._start, self._end = math.inf, 0.0  # of the forwards
         self._place = ""  # names another PC that computed in ComfyUI's place
         self._job_seconds: float | None = None  # set if a job has computed the run
+        self._is_early = False  # that job has computed it before its prompt's turn
         self.kernel_note = ""  # See timing.ClusterRun.
         timing.follow_run(self._describe_run)
         if (collected := _COLLECTED.get()) is not None:
             collected.append(self)
 
-    def note_job(self, text: str, seconds: float) -> None:
+    def note_job(self, text: str, seconds: float, is_early: bool) -> None:
         """Names the GPU whose job computed the whole image."""
         with self._lock:
             self._place = text
             self._job_seconds = seconds
+            self._is_early = is_early
 
     def list_pcs(self) -> list[str]:
         """Returns the GPUs that the answers have named. A PC's name stands for a GPU that has no other name."""
@@ -169,8 +171,10 @@ class Outcome:
             weights = self._shares if any(self._shares.values()) else dict.fromkeys(self._shares, 1.0)
             alone = timing.record_sampling({name: weight / sum(weights.values()) for name, weight in weights.items()})
             seconds, total = self._end - self._start, self._clock() - self._created
-            if self._job_seconds is not None:  # it ran beside other prompts, so only its queue has a ratio
-                seconds, total, alone = self._job_seconds, self._job_seconds, None
+            if self._job_seconds is not None:
+                seconds = total = self._job_seconds
+            if self._is_early:  # it ran beside other prompts, so only its queue has a ratio
+                alone = None
             self._place = self._place or timing.read_place()
             self._total_seconds = total
             self._duration = wording.describe_duration(total, alone)
@@ -181,7 +185,7 @@ class Outcome:
                 steps=steps,
                 total_seconds=total,
                 alone_seconds=alone,
-                is_ahead=self._job_seconds is not None,
+                is_ahead=self._is_early,
                 shares=self._describe_shares(),
                 notes=self._describe_notes(),
             )

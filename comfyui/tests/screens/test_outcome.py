@@ -59,13 +59,14 @@ class Line(unittest.TestCase):
             record.assert_called_once_with({"den": 0.63, "attic": 0.37})
             self.assertEqual(run.describe(), f"den 63 %, attic 37 %; {expected}")
 
-    def test_a_job_shows_the_other_pcs_time_and_no_ratio(self) -> None:
-        run = outcome.Outcome(iter([20.0, 20.1, 20.1]).__next__)
-        run.note_job("sampled ahead on den", 6.0)
-        run.record(answer(DEN, 1), seconds=6.0)
-        with mock.patch.object(outcome.timing, "record_sampling", return_value=5.0):
-            run.finish("there", {}, 1)
-        self.assertEqual(run.describe(), "den 100 %; 6 s; sampled ahead on den")
+    def test_a_job_shows_the_other_pcs_time_and_only_at_its_turn_a_ratio(self) -> None:
+        for is_early, duration in ((True, "6 s"), (False, "6 s, 2.0 times as fast as ComfyUI alone")):
+            run = outcome.Outcome(iter([20.0, 20.1, 20.1]).__next__)
+            run.note_job("sampled on den", 6.0, is_early)
+            run.record(answer(DEN, 1), seconds=6.0)
+            with mock.patch.object(outcome.timing, "record_sampling", return_value=12.0):
+                run.finish("there", {}, 1)
+            self.assertEqual(run.describe(), f"den 100 %; {duration}; sampled on den")
 
     def test_a_split_model_on_one_gpu_names_its_place(self) -> None:
         prompt = timing.PromptTime({"sampler": mock.Mock()}, mock.Mock(), lambda: 0.0)
