@@ -18,7 +18,7 @@ from typing import Any
 import report
 import torch
 from graph import Graph
-from held_prompts import MILLISECONDS, NUMBERS, PC, SIDE, TEXT, WAIT_SECONDS, SecondGPU
+from held_prompts import MILLISECONDS, NUMBERS, PC, SIDE, STEPS, TEXT, WAIT_SECONDS, SecondGPU
 from one_pc.pc import SECOND_GPU
 from processes import wait_for
 from safetensors import safe_open
@@ -102,7 +102,7 @@ class AutomaticCheck(SecondGPU):
         )
         g.sampler = g.add(
             "KSampler", model=change(g, model) if change else model, positive=positive, negative=negative,
-            latent_image=latent, seed=seed, steps=8 if change is pace else 1, cfg=2.0, sampler_name="euler",
+            latent_image=latent, seed=seed, steps=STEPS if change is pace else 1, cfg=2.0, sampler_name="euler",
             scheduler="simple", denoise=1.0,
         )  # fmt: skip
         g.output = g.save(g.add("DistorchTestFamilyLatent", samples=g.sampler), g.tag)

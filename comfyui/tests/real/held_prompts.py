@@ -20,8 +20,8 @@ from PIL import Image
 from processes import wait_for
 from world import DEMO, HERE, MODEL, World
 
-STEPS = 8
-MILLISECONDS = 80
+STEPS = 4
+MILLISECONDS = 160
 SIDE = 32
 TEXT = "large red circle on blue"
 VAE = "ae.safetensors"

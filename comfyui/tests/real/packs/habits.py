@@ -84,7 +84,7 @@ def HabitLatentImage(samples: LATENT):
 
 @node("LATENT", "MODEL")
 def HabitPassingSampler(model: MODEL, text: CONDITIONING, latent: LATENT, seed: INT):
-    return *nodes.common_ksampler(model, seed, 8, 1.0, "euler", "simple", text, text, latent), model
+    return *nodes.common_ksampler(model, seed, 4, 1.0, "euler", "simple", text, text, latent), model
 
 
 @node("INT")
