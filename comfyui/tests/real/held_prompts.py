@@ -26,6 +26,7 @@ SIDE = 32
 TEXT = "large red circle on blue"
 VAE = "ae.safetensors"
 SWITCH = "distorch.useOtherPCs"
+ROUTE = "distorch.route"
 SERVED = rf"Made on {pc.SECOND_GPU} in [\d.]+ m?s, before its turn"
 WAIT_SECONDS = 60
 NUMBERS = itertools.count()
@@ -185,6 +186,17 @@ class SecondGPU(Base):
     @property
     def comfy(self):
         return self.pc.comfy
+
+    def run_alone(self, recipes):
+        """Chooses This GPU only, because turning the switch off would end the child."""
+        self.comfy.post("/settings", {ROUTE: "here"})
+        try:
+            runs = self.queue([self.prompt(**recipe, is_paced=False) for recipe in recipes])
+            self.image(runs[-1])
+        finally:
+            self.comfy.post("/settings", {ROUTE: "automatic"})
+        self.assertEqual({self.pc.find_engine(run) for run in runs}, {""})
+        return runs
 
     def wait_until_warm(self):
         def is_warm(status):

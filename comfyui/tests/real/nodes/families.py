@@ -12,6 +12,7 @@ file's metadata. DISTORCH_TEST_MODELS names the folder that the cluster reads.
 import json
 import os
 import types
+from unittest import mock
 
 import comfy.model_detection
 import comfy.model_management
@@ -169,7 +170,9 @@ class Model:
     RETURN_TYPES, FUNCTION, CATEGORY = ("MODEL",), "load", CATEGORY
 
     def load(self, family):
-        model = config(family).get_model({}, "")
+        # With dynamic VRAM, a new layer has no weights. An old ComfyUI lacks that module.
+        with mock.patch.object(getattr(comfy, "memory_management", mock.Mock()), "aimdo_enabled", False):
+            model = config(family).get_model({}, "")
         made = weights({k: tuple(v.shape) for k, v in model.diffusion_model.state_dict().items()}, SEEDS.get(family, 1))
         model.diffusion_model.load_state_dict(made)
         if family.endswith("_bare"):

@@ -3,6 +3,8 @@
 
 """A small Stable Diffusion 1.5 that ComfyUI's own loaders detect, and a node that writes it and its ControlNet."""
 
+from unittest import mock
+
 import comfy.cldm.cldm
 import comfy.ops
 import comfy.supported_models
@@ -38,6 +40,7 @@ class WriteSmallUNet:
     def INPUT_TYPES(cls):
         return {"required": {"unet": ("STRING", {}), "controlnet": ("STRING", {})}}
 
+    @mock.patch("comfy.memory_management.aimdo_enabled", False)  # With dynamic VRAM, a new layer has no weights.
     def write(self, unet, controlnet):
         config = SmallUNet(SETTINGS)
         config.set_inference_dtype(torch.float32, None)
