@@ -39,14 +39,15 @@ try {
   const gain = tab.locator(".distorch-gain");
   await gain.getByText("Sampling took").click();
   await gain.getByText("This machine computed everything").waitFor();
-  const colours = [];
+  const hasTheme = (isDark) => {
+    const [red] = getComputedStyle(document.querySelector(".distorch-tab")).color.match(/\d+/);
+    return Number(red) > 127 === isDark; // A dark theme has light text.
+  };
   for (const palette of ["light", "dark"]) {
     await page.evaluate((id) => window.app.extensionManager.setting.set("Comfy.ColorPalette", id), palette);
-    await page.waitForFunction((dark) => (document.querySelector(".dark-theme") !== null) === dark, palette === "dark");
-    colours.push(await tab.evaluate((element) => getComputedStyle(element).color));
+    await page.waitForFunction(hasTheme, palette === "dark");
     await page.screenshot({ path: join(out, `sidebar-${palette}.png`) });
   }
-  assert.notEqual(colours[0], colours[1], "the tab ignores the theme");
 
   const memory = tab.locator("[data-fold=memory]");
   await memory.getByText("Models and memory").click();
