@@ -7,6 +7,8 @@ import copy
 import os
 from typing import Any
 
+import torch
+
 from . import families
 from .paced import PROCESS
 
@@ -24,6 +26,14 @@ class Number:
         return (values[PROCESS],)
 
 
+def copy_options(args: dict[str, Any]) -> torch.Tensor:
+    """Shares the tensors, because a simulated GPU cannot clone a storage."""
+    options = args["model_options"]
+    tensors = filter(torch.is_tensor, options["transformer_options"].values())
+    copy.deepcopy(options, {id(tensor): tensor for tensor in tensors})
+    return args["denoised"]
+
+
 class Model:
     """Changes only ComfyUI's own model. Changed weights stay in the loader's cached output."""
 
@@ -36,9 +46,7 @@ class Model:
     def patch(self, model: Any, change: str) -> tuple[Any]:
         patched = model.clone()
         if change == "copy":  # as guidance nodes do
-            patched.set_model_sampler_post_cfg_function(
-                lambda args: copy.deepcopy(args["model_options"]) and args["denoised"]
-            )
+            patched.set_model_sampler_post_cfg_function(copy_options)
         elif PROCESS == "comfyui" and change == "wrapper":
             patched.set_model_unet_function_wrapper(
                 lambda apply, args: apply(args["input"], args["timestep"], **args["c"]) + 10
@@ -50,8 +58,6 @@ class Model:
 
 if PROCESS == "child":  # ComfyUI learns these shapes from a node that does not run here
     for family in set(os.environ.get("DISTORCH_TEST_FAMILIES", "").split()).intersection(families.known()):
-        families.SHAPES[families.shapes(families.config(family).get_model({}, "").diffusion_model.state_dict())] = (
-            family
-        )
+        families.SHAPES[families.shapes(families.build(family).diffusion_model.state_dict())] = family
 
 NODES = {"DistorchTestDriftingNumber": Number, "DistorchTestDriftingModel": Model, "DistorchTestDriftingLora": Model}

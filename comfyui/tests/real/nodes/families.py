@@ -160,6 +160,12 @@ SHAPES = {}  # of weights, to the family
 comfy.model_detection.model_config_from_unet = detecting(comfy.model_detection.model_config_from_unet)
 
 
+def build(family):
+    """Turns off dynamic VRAM, with which a new layer has no weights. An old ComfyUI lacks that module."""
+    with mock.patch.object(getattr(comfy, "memory_management", mock.Mock()), "aimdo_enabled", False):
+        return config(family).get_model({}, "")
+
+
 class Model:
     """The MODEL; its file is written first."""
 
@@ -170,9 +176,7 @@ class Model:
     RETURN_TYPES, FUNCTION, CATEGORY = ("MODEL",), "load", CATEGORY
 
     def load(self, family):
-        # With dynamic VRAM, a new layer has no weights. An old ComfyUI lacks that module.
-        with mock.patch.object(getattr(comfy, "memory_management", mock.Mock()), "aimdo_enabled", False):
-            model = config(family).get_model({}, "")
+        model = build(family)
         made = weights({k: tuple(v.shape) for k, v in model.diffusion_model.state_dict().items()}, SEEDS.get(family, 1))
         model.diffusion_model.load_state_dict(made)
         if family.endswith("_bare"):
