@@ -51,8 +51,9 @@ class Model:
             patched.set_model_unet_function_wrapper(
                 lambda apply, args: apply(args["input"], args["timestep"], **args["c"]) + 10
             )
-        elif PROCESS == "comfyui":
-            patched.model.diffusion_model.final_layer.linear.weight.data.neg_()
+        elif PROCESS == "comfyui":  # Dynamic VRAM reads a weight from its file, and would miss a change in place.
+            layer = patched.model.diffusion_model.final_layer.linear
+            layer.weight = torch.nn.Parameter(-layer.weight, requires_grad=False)
         return (patched,)
 
 
