@@ -49,7 +49,7 @@ try {
   const execute = (command) => page.evaluate((id) => window.app.extensionManager.command.execute(id), command);
   const readPrompt = () => page.evaluate(async () => (await window.app.graphToPrompt()).output);
   await execute("distorch.moveAllLoadersToCluster");
-  await page.getByText("It no longer uses weight_dtype fp8_e4m3fn, virtual_vram_gb 4.").waitFor();
+  await page.getByText("It no longer uses weight_dtype fp8_e4m3fn, virtual_vram_gb 4.").first().waitFor();
   await page.screenshot({ path: join(out, "moved-workflow.png") });
   const moved = await readPrompt();
 
@@ -68,7 +68,7 @@ try {
   await page.screenshot({ path: join(out, "advanced-inputs.png") });
 
   await execute("distorch.moveLoadersBack");
-  await page.getByText("Moved 1 loader back").waitFor();
+  await page.getByText("Moved 1 loader back").first().waitFor();
   assert.ok(Object.values(await readPrompt()).some((node) => node.class_type === "UNETLoader"));
   console.log(JSON.stringify(moved));
 } finally {

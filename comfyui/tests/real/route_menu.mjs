@@ -217,7 +217,7 @@ export async function checkRoute(page, url) {
   });
   const box = page.getByLabel("Use my other GPUs");
   await box.check();
-  await page.getByText('The route is "Automatic"').waitFor();
+  await page.getByText('The route is "Automatic"').first().waitFor();
   await scene.expectStored({ route: "automatic", shareSingleImages: true });
 
   await scene.show(...STATES.forModel);

@@ -53,12 +53,12 @@ try {
   await memory.getByText("Models and memory").click();
   const unload = tab.getByRole("button", { name: "Unload" });
   await press(page, unload);
-  await page.getByText("The models are unloaded.").waitFor();
+  await page.getByText("The models are unloaded.").first().waitFor();
   await unload.waitFor({ state: "hidden" });
   await memory.getByText("test-f32").first().waitFor(); // an operator's deployment stays
 
   await tab.getByRole("button", { name: "Open the dashboard" }).click();
-  await page.getByText("This cluster was set up with commands").waitFor();
+  await page.getByText("This cluster was set up with commands").first().waitFor();
 
   await checkRoute(page, url);
   await checkPackQuestion(page, out);
