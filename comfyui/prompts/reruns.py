@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The rule for which nodes may run a second time when their prompt restarts. See docs/design/retries.md."""
+"""The rule for which nodes may run a second time when their prompt restarts. See docs/design/failures.md."""
 
 from __future__ import annotations
 
