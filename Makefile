@@ -493,6 +493,9 @@ proto: ## generate the Go code of proto/
 generate: ## generate the assembly of the kernels, and the web page's types and bundle
 	$(GO) generate ./agent/... ./internal/page
 
+toolchain-pins: ## pin the Go toolchain of go.mod for the tab's button Set up distorch (downloads it for each system)
+	$(GO) -C tools run ./toolchainpins $(SYSTEMS)
+
 screenshots: $(BIN)/distorch chromium ## the dashboard's images in docs/img, from a real cluster with simulated GPUs
 	node test/page/screenshots.mjs
 

@@ -8,19 +8,16 @@ from __future__ import annotations
 import importlib.util
 import pathlib
 import shlex
-import shutil
 import sys
 
 from ..comfy_internals.host import wheel
 
-USE_CLONE = "Replace this node pack with a clone of distorch's repository, whose README shows how to build the program."
+USE_CLONE = "Replace this node pack with a clone of distorch's repository, whose tab builds the program."
+USE_TAB = "Open the distorch tab, which builds the program with one click."
 
 
-def advise_building(clone: pathlib.Path) -> str:
-    command = f"`go -C {_quote(str(clone))} run ./internal/build`"
-    if shutil.which("go"):
-        return f"Run {command} in a terminal."
-    return f"Install Go from go.dev/dl unless you have it, and run {command} in a new terminal."
+def advise_building_again(clone: pathlib.Path) -> str:
+    return f"Delete {clone / 'bin'}. The distorch tab then offers to build the program again."
 
 
 def advise_installing_wheel(requirement: wheel.Requirement) -> str:

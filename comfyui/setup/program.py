@@ -71,12 +71,16 @@ def find_platform() -> tuple[str, str]:
     return GO_NAMES.get(sys.platform, sys.platform), GO_NAMES.get(machine, machine)
 
 
+def find_buildable_clone() -> pathlib.Path | None:
+    """Returns the clone in which the tab can build the program, or None for another kind of installation."""
+    return None if bundle.is_bundled() else bundle.find_clone()
+
+
 def advise_installing() -> str:
-    if not bundle.is_bundled():
-        if clone := bundle.find_clone():
-            return install_steps.advise_building(clone)
-        if requirement := wheel.read_requirement():
-            return install_steps.advise_installing_wheel(requirement)
+    if clone := find_buildable_clone():
+        return install_steps.advise_building_again(clone)
+    if not bundle.is_bundled() and (requirement := wheel.read_requirement()):
+        return install_steps.advise_installing_wheel(requirement)
     return (
         f"Unpack distorch-comfyui-{'-'.join(find_platform())}.zip in custom_nodes, "
         "in place of this node pack, and restart ComfyUI."
@@ -132,7 +136,7 @@ def _find_installed(cause_if_absent: str) -> Program:
             return Program(path, version)
         has = f"is version {version}" if version else "does not report its version"
         what = f"This node pack needs distorch {needed} or newer, but {path} {has}."
-    raise NotInstalled(what, advise_installing())
+    raise NotInstalled(what, install_steps.USE_TAB if find_buildable_clone() else advise_installing())
 
 
 def run(*arguments: str, environment: dict[str, str] | None = None) -> subprocess.CompletedProcess[bytes]:

@@ -20,8 +20,11 @@ from collections.abc import Callable
 from typing import Any
 
 from ..cluster import connection
+from ..comfy_internals.host import installed
 from ..comfy_internals.host import state as host_state
 from . import data_dirs, line_question, marker, program, screens, switch, updates
+from .building import offer
+from .building.builder import Builder
 from .marker import Marker
 from .pipe import Manager, Reply
 from .program import Crash, NotInstalled, SetupError
@@ -36,6 +39,8 @@ STABLE_SECONDS = 120.0  # after which a running manager's earlier crashes no lon
 REPORTED_CRASHES = 3  # in a row, which the tab reports as a failure
 CLICK_SECONDS = 2.0  # that a request waits for its click's result, which a later poll shows otherwise
 STALE = "That button is no longer available."
+ALREADY_BUILDING = "The program is already being built."
+BUILT = "pack-built"  # The builder queues this click. No screen offers it.
 
 
 @dataclasses.dataclass(frozen=True)
@@ -58,6 +63,9 @@ class Supervisor:
         self._error = ""  # of the latest click
         self._switched_on_at = 0  # the number of the pairing that turned the switch on in this process
         self._crashes, self._started_at = 0, 0.0
+        self._clone = program.find_buildable_clone()
+        self._builder = Builder(self._clone, lambda: self._clicks.put(Click(BUILT))) if self._clone else None
+        self._loaded_commit = updates.read_head(self._clone) if self._clone else ""  # of this process's node pack
         with contextlib.suppress(OSError):  # It precedes the first request. _store tries again, and reports a failure.
             _protect_connection(is_paired=bool(self._marker) or connection.read_managed() is not None)
 
@@ -67,7 +75,7 @@ class Supervisor:
 
     def describe(self) -> dict[str, Any]:
         """Returns the content for the page, which has no secret. Any thread may call it."""
-        screen = line_question.add_question(self._add_update_problem(self._find_screen()))
+        screen = line_question.add_question(self._add_update(self._find_screen()))
         content = {"screen": screen, "error": self._error, "connected": connection.given()}
         if self._switched_on_at and (notice := switch.describe()):
             content["notice"] = {"pairing": self._switched_on_at, "text": notice}
@@ -77,6 +85,8 @@ class Supervisor:
         """Queues an action of the current screen, and returns the content after it. Any thread may call it."""
         if line_question.is_answer(action):
             return self._answer_line_question(action)
+        if self._builder and action in (offer.BUILD, offer.CANCEL):
+            return self._click_build(self._builder, action)
         if not screens.is_offered(self._find_screen(), action):
             return {**self.describe(), "error": STALE}
         click = Click(action, value)
@@ -87,6 +97,8 @@ class Supervisor:
     def step(self, click: Click | None = None) -> float | None:
         """Handles a click, or polls. Returns the seconds until the next step, or None if only a click needs one."""
         try:
+            if click and click.action == BUILT:
+                return self._adopt_built_program()
             if click and not self._manager:
                 return self._handle_own_click(click.action)
             if self._marker and not self._manager:
@@ -103,7 +115,28 @@ class Supervisor:
             return {**content, "screen": _add_storage_problem(content["screen"], e)}
         return self.describe() if is_applied else {**self.describe(), "error": STALE}
 
+    def _click_build(self, builder: Builder, action: str) -> dict[str, Any]:
+        if action == offer.CANCEL:
+            builder.cancel()
+        elif not (screens.is_offered(self.describe()["screen"], action) and builder.start()):
+            return {**self.describe(), "error": ALREADY_BUILDING if builder.status.progress else STALE}
+        return self.describe()
+
+    def _adopt_built_program(self) -> float:
+        """Has the next step start the new program. A node pack from before a pull keeps its running manager."""
+        is_pack_current = self._clone and updates.read_head(self._clone) == self._loaded_commit
+        if self._marker and (not self._manager or is_pack_current and program.find().version != self._running_version):
+            self._screen, self._running_version = screens.STARTING, None
+            self._close_manager()
+        return 0
+
+    def _log_missing_program(self) -> None:
+        """A PC with a marker logs it when it tries to start the manager."""
+        if self._builder and not (self._marker or connection.find_configured_source() or installed.list_programs()):
+            log.info('distorch: open the distorch tab in the sidebar, and press "Set up distorch"')
+
     def _run_forever(self) -> None:
+        self._log_missing_program()
         delay: float | None = 0
         while True:
             try:
@@ -127,10 +160,18 @@ class Supervisor:
         screen = self._choose_screen()
         return screens.fit_to_gpus(screen, self._gpu_count) if screens.is_offered(screen, screens.USE_GPUS) else screen
 
-    def _add_update_problem(self, screen: Screen) -> Screen:
+    def _add_update(self, screen: Screen) -> Screen:
+        """Adds the remaining step of an installation or an update. In a clone, that is usually a build."""
         if not self._marker and screen["state"] == "external":  # A connection line needs no program.
             return screen
         problem = updates.find_problem(self._running_version, self._clock())
+        if builder := self._builder:
+            if isinstance(problem, NotInstalled) and not self._running_version:
+                if self._marker or installed.list_programs():
+                    return offer.describe_required_update(builder.status, builder.list_costs(), problem.what)
+                return offer.describe_setup(builder.status, builder.list_costs())
+            if isinstance(problem, (NotInstalled, updates.Outdated)):
+                return offer.add_update(screen, builder.status, builder.list_costs(), problem.what)
         return screens.add_problem(screen, "warning", problem.what, problem.fix) if problem else screen
 
     def _choose_screen(self) -> Screen:

@@ -9,29 +9,38 @@ import functools
 import pathlib
 import subprocess
 
-from ..comfy_internals.host import bundle, installed
+from ..comfy_internals.host import installed
 from ..comfy_internals.host.job_object import CREATION_FLAGS
-from . import program
+from . import install_steps, program
 from .program import SetupError
 
 CACHE_SECONDS = 5  # The tab polls more often than git should run.
 GIT_TIMEOUT_SECONDS = 10.0
 
 
+class Outdated(SetupError):
+    """The program works, but it was built from another commit than the clone's."""
+
+
 def find_problem(running_version: str | None, now: float) -> SetupError | None:
     """Returns the remaining step of an update, or None. running_version is None while no setup manager runs."""
+    clone = program.find_buildable_clone()
     try:
         found = program.find()
     except SetupError as e:
-        return None if running_version is None else e  # Without a manager, the screen already shows this error.
-    clone = None if bundle.is_bundled() else bundle.find_clone()
+        return e if running_version is not None or clone else None  # Otherwise the screen already shows this error.
     if clone and (commit := _find_unbuilt_commit(clone, found.version, int(now // CACHE_SECONDS))):
         what = f"The distorch program is outdated: it is version {found.version}, and the clone is at {commit[:12]}."
-        return SetupError(what, program.advise_installing())
+        return Outdated(what, install_steps.USE_TAB)
     if running_version not in (None, found.version):
         what = f"distorch was updated to {found.version} after ComfyUI had started it."
         return SetupError(what, "Restart ComfyUI to use the new version.")
     return None
+
+
+def read_head(clone: pathlib.Path) -> str:
+    """Returns the clone's commit, or "" if it is unknown."""
+    return _resolve_commit(clone, "HEAD")
 
 
 @functools.lru_cache(maxsize=1)
@@ -41,7 +50,7 @@ def _find_unbuilt_commit(clone: pathlib.Path, version: str, _period: int) -> str
     if build == "devel" or release != installed.read_pack_version():  # program.find has refused older releases.
         return ""
     built_commit = build.removesuffix(".dirty") or _resolve_commit(clone, f"v{release}")
-    head = _resolve_commit(clone, "HEAD")
+    head = read_head(clone)
     return "" if head.startswith(built_commit) else head
 
 

@@ -21,6 +21,7 @@ if __name__ == "__main__":
     USER_FOLDER = tempfile.TemporaryDirectory()
     os.environ["DISTORCH_TEST_USER"] = USER_FOLDER.name
 
+import build_scenes
 from scripted import KERNEL_ERROR, STEPS, SWITCH_ON, Script, make_gpu
 
 from comfyui.checks import state as checks_state
@@ -529,4 +530,5 @@ def play(name):
 
 
 if __name__ == "__main__":
-    json.dump({name: play(name) for name in STATES}, sys.stdout)
+    scenes = {name: play(name) for name in STATES}
+    json.dump(scenes | build_scenes.list_scenes(scenes), sys.stdout)

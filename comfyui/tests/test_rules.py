@@ -11,7 +11,7 @@ import unittest
 
 import sources
 
-INSTALLED = {"torch", "numpy", "PIL", "aiohttp", "blake3", "comfy", "comfy_execution", "execution", "folder_paths", "nodes", "psutil", "spandrel"}
+INSTALLED = {"torch", "numpy", "PIL", "aiohttp", "blake3", "comfy", "comfy_execution", "execution", "filelock", "folder_paths", "nodes", "psutil", "spandrel"}
 UNIX = {"fcntl", "grp", "posix", "pty", "pwd", "resource", "syslog", "termios", "tty"}
 UNIX_CALLS = {
     "fork",

@@ -4,10 +4,13 @@
 package main
 
 import (
+	"crypto/rand"
+	"fmt"
 	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 	"testing/fstest"
@@ -51,11 +54,42 @@ func TestBuildIgnoresTheUsersSettings(t *testing.T) {
 	commit := commitFolder(t, ".")
 	t.Setenv("CGO_ENABLED", "1")
 	t.Setenv("GOFLAGS", "-race")
-	if err := run(t.Context(), nil, t.Output()); err != nil {
+	if err := run(t.Context(), nil, nil, t.Output()); err != nil {
 		t.Fatal(err)
 	}
 	if got := execute(t, filepath.Join("bin", "distorch")); got != "1.2.3+"+commit {
 		t.Errorf("the program has the version %q at the commit %s", got, commit)
+	}
+}
+
+// comfyui/setup/building/progress.py reads this output.
+func TestBuildForTab(t *testing.T) {
+	enterModule(t)
+	args := []string{"-tab"}
+	if err := run(t.Context(), args, strings.NewReader(""), io.Discard); err == nil {
+		t.Error("the build has continued after the end of its standard input")
+	}
+	if left, _ := os.ReadDir("bin"); len(left) > 0 {
+		t.Errorf("a cancelled build has left %v", left)
+	}
+
+	// Go's cache must lack the package.
+	source := fmt.Sprintf("package main\nfunc main() { print(%q) }\n", rand.Text())
+	if err := os.WriteFile("cmd/distorch/main.go", []byte(source), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	in, tab := io.Pipe()
+	defer tab.Close()
+	var out strings.Builder
+	if err := run(t.Context(), args, in, &out); err != nil {
+		t.Fatal(err)
+	}
+	want := regexp.MustCompile(`^Building distorch .*\nCompiling [1-9]\d* packages\.\n(\S+\n)*example.com/small/cmd/distorch\nWrote `)
+	if !want.MatchString(out.String()) {
+		t.Errorf("the output is:\n%s", &out)
+	}
+	if written, _ := os.ReadDir("bin"); len(written) != 1 {
+		t.Errorf("bin has %v, want only the program", written)
 	}
 }
 
@@ -84,7 +118,7 @@ func TestErrorsNameTheFix(t *testing.T) {
 	enterModule(t)
 	expect := func(want string, args ...string) {
 		t.Helper()
-		if err := run(t.Context(), args, io.Discard); err == nil || !strings.Contains(err.Error(), want) {
+		if err := run(t.Context(), args, nil, io.Discard); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("got %v, want %q", err, want)
 		}
 	}

@@ -282,14 +282,15 @@ test("a clone on a PC without a screen is paired from another device", async (t)
   const url = `http://${attic.address}:8188`;
   await den.open(url);
   await openTab(den);
-  await see(den, "refused", "Install the distorch program");
+  await see(den, "refused", "not paired yet");
+  assert.match(send(den, `${url}/distorch/setup`, { body: '{"id": "pack-build"}' }).text, /from another PC/);
   await attic.open(comfyURL); // Its own browser needs no code.
   await openTab(attic);
-  await see(attic, "failed", "run ./internal/build");
+  await see(attic, "new", "Set up distorch");
   assert.doesNotMatch(await attic.page.locator(".distorch-tab").innerText(), /token create|Paste|Unpack/);
-  await attic.page.close();
   cpSync(join(root, "bin/distorch"), join(attic.home, "go/bin/distorch"));
-  await see(den, "refused", "not paired yet");
+  await see(attic, "new", "Share this GPU");
+  await attic.page.close();
 
   const proxied = { body: '{"id": "add-pc"}', header: "Host: 127.0.0.1:8188" };
   assert.match(send(den, `http://${attic.address}:${proxyPort}/distorch/setup`, proxied).text, /through a proxy/);

@@ -31,6 +31,7 @@ class WithoutProgram(Archive):
         self.enterContext(mock.patch.object(bundle, "find_clone", return_value=self.root / "clone"))
         self.enterContext(mock.patch.object(installed, "USUAL_FOLDERS", ("$UNSET/bin", "~/go/bin")))
         self.enterContext(mock.patch.dict(os.environ, HOME=str(self.root), PATH=str(self.root / "path")))
+        self.restart_comfyui()
 
     def install(self, folder, content):
         path = self.root / folder / "distorch"
@@ -41,8 +42,7 @@ class WithoutProgram(Archive):
 
 class Clone(WithoutProgram):
     def test_one_instruction_until_a_program_is_installed(self):
-        command = f"go -C {self.root / 'clone'} run ./internal/build"
-        self.assert_screen("failed", f"Install Go from go.dev/dl unless you have it, and run `{command}`")
+        self.assert_screen("new", "Set up distorch")
         self.assertNotIn("problem", sidebar.describe(self.cluster))
         with mock.patch.object(page.discovery, "search", side_effect=AssertionError):
             self.assertEqual(page.clusters()["clusters"], [])
@@ -68,7 +68,7 @@ class Clone(WithoutProgram):
 
     def test_demo_loads_without_a_cluster(self):
         load = self.enterContext(mock.patch.object(comfy.sd, "load_diffusion_model_state_dict"))
-        self.assertRaisesRegex(Exception, "part of the distorch program.*go -C", self.load, DEMO)
+        self.assertRaisesRegex(Exception, "part of the distorch program.*distorch tab", self.load, DEMO)
         (self.root / "clone").symlink_to(HERE.parents[1])
         self.assertIs(self.load(DEMO), load.return_value)
         expected, _ = wire.unpack((HERE.parents[1] / "demo" / "demo.safetensors").read_bytes())
@@ -78,7 +78,7 @@ class Clone(WithoutProgram):
         self.assertRaisesRegex(Exception, "update ComfyUI", self.load, DEMO)
 
 
-class Updates(WithoutProgram):
+class GitClone(WithoutProgram):
     def setUp(self):
         super().setUp()
         self.release = installed.read_pack_version()
@@ -105,15 +105,17 @@ class Updates(WithoutProgram):
         problems = self.supervisor.describe()["screen"].get("problems", [])
         return "\n".join(f"{problem['what']} {problem['fix']}" for problem in problems)
 
+
+class Updates(GitClone):
     def test_pull_build_and_restart_on_a_paired_pc(self):
         self.build(f"{self.release}+{self.first_commit}", "path")
         self.begin(self.ready())
         self.assertEqual(self.read_problems(), "")
         commit = self.pull()
-        self.assertRegex(self.read_problems(), f"outdated.*{self.first_commit}.*{commit}.*run ./internal/build`")
+        self.assertRegex(self.read_problems(), f"outdated.*{self.first_commit}.*{commit}.*builds it again")
         self.restart_comfyui()
         self.supervisor.step()
-        self.assert_screen("ready", "outdated")
+        self.assert_screen("ready", "Update distorch")
         self.build(f"{self.release}+{commit}.dirty")
         self.assertRegex(self.read_problems(), "^distorch was updated.*Restart ComfyUI")
         self.restart_comfyui()

@@ -5,7 +5,6 @@
 
 import errno
 import importlib
-import pathlib
 import shutil
 import subprocess
 import sys
@@ -103,17 +102,16 @@ class Commands(unittest.TestCase):
         flags = types.SimpleNamespace(no_user_site=1)
         self.enterContext(mock.patch.object(install_steps, "sys", platform=platform, executable=python, flags=flags))
 
-    def test_go(self):
+    def test_quotes(self):
         cases = (
             ("win32", r"D:\我的 节点", r'"D:\我的 节点"'),
             ("win32", r"D:\Al's $5", r"'D:\Al''s $5'"),
             ("linux", "/我的 $nodes", "'/我的 $nodes'"),
         )
-        for platform, path, quoted in cases:
-            self.pretend(platform)
-            with mock.patch.object(shutil, "which", return_value="go"):
-                advice = install_steps.advise_building(pathlib.PurePosixPath(path))
-            self.assertEqual(advice, f"Run `go -C {quoted} run ./internal/build` in a terminal.")
+        for platform, python, quoted in cases:
+            self.pretend(platform, python)
+            advice = install_steps.advise_installing_wheel(wheel.Requirement("an-example", "9.9.9b1", True))
+            self.assertIn(f"{quoted} ", advice)
 
     def test_pip_and_uv_on_windows(self):
         self.pretend("win32", r"D:\我的 AI\python.exe")

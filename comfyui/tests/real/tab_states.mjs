@@ -25,10 +25,11 @@ const FIRST_PARTS = ".distorch-overview, .distorch-route, .distorch-gain";
 
 /** Returns each state's name, and the answers of the two routes that the tab reads. */
 function listStates() {
-  const first = Object.entries(scenes).map(([name, { view, screen }]) => ({
+  const first = Object.entries(scenes).map(([name, { view, screen, connected = true }]) => ({
     name,
     view,
-    setup: { screen, connected: true },
+    setup: { screen, connected },
+    isSetup: name.startsWith("setup-"),
   }));
   const screens = Object.entries(JSON.parse(readFileSync(SCREENS, "utf8"))).map(([name, screen]) => {
     const connected = name.startsWith("first-");
