@@ -27,8 +27,17 @@ export function cloneTree(repository, terminal) {
   run(["git", "clone", "--quiet", pathToFileURL(repository).href, "distorch"], terminal);
 }
 
+/** Returns Go's variables for a PC without internet. It downloads Go from this machine, and shares the caches. */
+export function shareGo() {
+  const env = JSON.parse(run(["go", "env", "-json", "GOCACHE", "GOMODCACHE"]));
+  const { version } = JSON.parse(readFileSync(join(root, "internal/build/toolchain.json"), "utf8"));
+  const system = run(["go", "env", "GOOS", "GOARCH"]).replace("\n", "-");
+  run(["go", "mod", "download", `golang.org/toolchain@v0.0.1-${version}.${system}`]);
+  return { ...env, GOPROXY: pathToFileURL(join(env.GOMODCACHE, "cache/download")).href };
+}
+
 /** Runs the build command that the clone's README has. */
 export function buildProgram(terminal) {
   const readme = readFileSync(join(terminal.cwd, "distorch/README.md"), "utf8");
-  run(["/bin/sh", "-c", readme.match(/^go -C .*/m)[0]], terminal);
+  run(["/bin/sh", "-c", readme.match(/go -C [^`]*/)[0]], terminal);
 }

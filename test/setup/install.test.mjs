@@ -2,7 +2,7 @@
 // SPDX-License-Identifier: Apache-2.0
 
 // Each way of installing the node pack, up to a queue that a second PC serves. `make test-install` runs it.
-// The tests run the commands that the tab shows. All paths have spaces and Chinese characters.
+// The tests press the tab's buttons, and run the commands that it shows. All paths have spaces and Chinese characters.
 
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
@@ -11,7 +11,7 @@ import { join } from "node:path";
 import { test } from "node:test";
 import { pathToFileURL } from "node:url";
 import { root } from "../page/harness/cluster.mjs";
-import { buildProgram, cloneTree, publishTree, run } from "./clone.mjs";
+import { cloneTree, publishTree, run, shareGo } from "./clone.mjs";
 import { GPUPC, poll } from "./gpu_pc.mjs";
 import { python } from "./household.mjs";
 import { installSlowSteps, makeWorkflow, modelFile } from "./steps.mjs";
@@ -58,6 +58,14 @@ function makeImages(pc, count) {
   const prompts = Array.from({ length: count }, makeWorkflow);
   for (const prompt of prompts) Object.assign(prompt[6].inputs, { seed: ++seed, steps: 4 });
   return pc.awaitFiles(pc.queue(prompts));
+}
+
+/** Presses a button that builds the program, makes an image meanwhile, and waits for the build's end. */
+async function build(pc, label) {
+  await pc.click(label);
+  await makeImages(pc, 1);
+  await poll("the build", () => !pc.readScreen().actions.some(({ id }) => id === "pack-cancel-build"), 1_200_000);
+  assert.doesNotMatch(JSON.stringify(pc.readScreen()), /"pack-build"/);
 }
 
 async function pair(den, attic) {
@@ -128,24 +136,20 @@ test("a clone from a git URL, and its update", async (t) => {
   const origin = join(den.folder, "origin.git");
   const clone = join(den.comfyUI, "custom_nodes/distorch");
   const addTool = (name) => symlinkSync(run(["sh", "-c", `command -v ${name}`]), join(den.env.PATH, name));
-  // The terminal has only git and Go. It shares this machine's build cache.
+  Object.assign(den.env, shareGo()); // den has only git.
   const terminal = { env: { ...process.env, PATH: den.env.PATH }, cwd: join(den.comfyUI, "custom_nodes") };
   publishTree(origin);
   addTool("git");
   cloneTree(origin, terminal);
   await den.startComfyUI(checkout);
-  await readAdvice(den, /Install Go from go\.dev\/dl/);
-  await makeImages(den, 1);
-  addTool("go");
-  buildProgram(terminal);
+  await build(den, "Set up distorch");
   await pair(den, attic);
 
   publishTree(origin);
   run(["git", "-C", clone, "pull", "--quiet"], terminal);
-  t.diagnostic(run(["/bin/sh", "-c", await readAdvice(den, /is outdated/)], terminal));
-  await readAdvice(den, /was updated.*Restart ComfyUI/);
   await den.switchOff();
   await den.startComfyUI(checkout);
+  await build(den, "Update distorch");
   await serveQueue(t, den);
   const copy = den.listHomeFiles().find((name) => name.endsWith("/distorch"));
   const commit = run(["git", "-C", clone, "rev-parse", "--short=12", "HEAD"]);

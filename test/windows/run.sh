@@ -2,7 +2,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: Apache-2.0
 
-# run.sh STORE short|go|torch|comfyui|archive|guest|all|PACKAGES [TEST FLAGS] runs Go tests as Windows programs under Wine.
+# run.sh STORE short|go|torch|button|comfyui|archive|guest|all|PACKAGES [TEST FLAGS] runs Go tests as Windows programs under Wine.
 # STORE keeps Wine, Python and the test binaries. `make test-windows` calls it in the root of the repository.
 set -eu
 here=$PWD/test/windows
@@ -14,7 +14,7 @@ binaries=$store/tests/windows
 
 if [ "$selection" = all ]; then
 	failed=
-	for part in go torch ${COMFYUI_DIR:+comfyui archive guest}; do
+	for part in go torch button ${COMFYUI_DIR:+comfyui archive guest}; do
 		sh "$0" "$store" "$part" "$@" || failed="$failed $part"
 	done
 	[ -n "${COMFYUI_DIR:-}" ] || echo 'The parts comfyui, archive and guest did not run, because COMFYUI_DIR is not set.'
@@ -113,6 +113,13 @@ torch)
 		echo "PKG=${PKG:-} has no tests that need PyTorch"
 	fi
 	[ -z "$named" ] || run_tests "$named" -run PyTorch "$@"
+	;;
+button)
+	python=$WINE_DIR/python-zipped
+	provide_python "$python" filelock
+	[ -f "$python/python314.zip" ] || sh "$here/zip-library.sh" "$python"
+	go mod download "golang.org/toolchain@v0.0.1-$(sed -n 's/^toolchain //p' go.mod).windows-amd64"
+	with_wine sh "$here/wine.sh" "$python/python.exe" -B "Z:$here/testdata/build_button.py" "Z:$(go env GOMODCACHE)/cache/download"
 	;;
 comfyui | archive)
 	provide_comfyui "$WINE_PORTABLE"
