@@ -12,7 +12,8 @@ from collections.abc import Callable
 from typing import Any
 
 MEGABYTE = 1_000_000
-PACKAGE_COUNT = re.compile(r"Compiling (\d+) packages\.")  # internal/build prints it.
+PACKAGE_COUNT = re.compile(r"Compiling (\d+) packages\.")  # internal/build prints it. Go may need fewer.
+MAIN_PACKAGE = "/cmd/distorch"
 PACKAGE = re.compile(r"[\w./~-]+")
 ROUTINE_LINES = ("Building distorch", "go: downloading", "Compiling ", "build: cannot build", "exit status")
 
@@ -50,10 +51,11 @@ def advance(progress: Progress, line: str, library_count: int) -> Progress:
     if line.startswith("go: downloading") and progress.step is Step.LIBRARIES:
         return Progress(Step.LIBRARIES, progress.done + 1, max(library_count, progress.done + 1))
     if match := PACKAGE_COUNT.fullmatch(line):
-        progress = Progress(Step.COMPILE, 0, int(match[1]))
-    elif PACKAGE.fullmatch(line) and progress.step is Step.COMPILE:
-        progress = Progress(Step.COMPILE, progress.done + 1, progress.total)
-    return Progress(Step.LINK) if progress.step is Step.COMPILE and progress.done >= progress.total else progress
+        return Progress(Step.COMPILE, 0, int(match[1]))
+    if PACKAGE.fullmatch(line) and progress.step is Step.COMPILE:
+        is_last = line.endswith(MAIN_PACKAGE)
+        return Progress(Step.LINK) if is_last else Progress(Step.COMPILE, progress.done + 1, progress.total)
+    return progress
 
 
 def is_message(line: str) -> bool:

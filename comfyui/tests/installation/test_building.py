@@ -283,12 +283,12 @@ class Parts(unittest.TestCase):
         self.assertEqual(download.list_proxies("example.com/,direct"), [("https://example.com", False)])
 
     def test_bar_follows_the_output(self):
-        lines = ("os", "Building distorch 1", "go: downloading a v1", "Compiling 2 packages.", "os", "# a note", "main")
+        lines = ("os", "Building distorch 1", "go: downloading a v1", "Compiling 3 packages.", "os", "# a note")
         state, bars = Progress(Step.PREPARE), []
-        for line in lines:
+        for line in (*lines, "example.com/cmd/distorch"):
             state = progress.advance(state, line, 2)
             bars.append(progress.describe(state)["done"])
-        self.assertEqual(bars, [20, 25, 30, 35, 65, 65, 95])
+        self.assertEqual(bars, [20, 25, 30, 35, 55, 55, 95])
 
     def test_go_gets_the_systems_proxy_and_its_own_folders(self):
         folder = pathlib.Path("folder")
