@@ -66,9 +66,10 @@ def add_update(screen: Screen, status: Status, costs: list[str], cause: str) -> 
     """Adds the update to the screen of an outdated program, which keeps working until the new one is built."""
     others = [{**action, "style": ""} if action.get("style") == "primary" else action for action in screen["actions"]]
     if status.progress:
-        bar = progress.describe(status.progress)
         cancel = {"id": CANCEL, "label": "Cancel the update"}
-        return {**screen, "progress": {**bar, "text": f"Updating. {bar['text']}"}, "actions": [cancel, *others]}
+        screen = {**screen, "progress": progress.describe(status.progress), "actions": [cancel, *others]}
+        # The tab moves a screen without a problem or a note below the GPUs.
+        return screens.add_problem(screen, "note", "distorch is being updated.", MEANWHILE)
     screen = {**screen, "actions": [{"id": BUILD, "label": "Update distorch", "style": "primary"}, *others]}
     if status.failure:
         return screens.add_problem(screen, "error", status.failure.what, status.failure.fix)
