@@ -14,7 +14,9 @@ from ..program import SetupError
 from .pins import BUILD_FOLDER
 from .progress import Step
 
-DISK_BYTES = 1_500_000_000  # for the toolchain, the libraries, Go's cache and the program
+# The toolchain, the libraries, Go's cache and the program take 1.5 GB. Go also keeps a copy of each compiled package
+# until the build ends.
+DISK_BYTES = 2_500_000_000
 DISK_SIZE = f"{DISK_BYTES / 1e9:g} GB"
 CHECK_NETWORK = "Check the internet connection, or set `HTTPS_PROXY` or `GOPROXY` and restart ComfyUI."
 CHANGE_PROXY = "Try again. If that fails too, set `GOPROXY` to another Go module proxy and restart ComfyUI."
