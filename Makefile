@@ -286,7 +286,7 @@ test-install: $(BIN)/distorch provide-page ## COMFYUI_DIR=DIR: the wheel, the cl
 KEEP ?= $(CACHE)/household
 test-household: $(if $(PROGRAM),,$(BIN)/distorch) provide-venv provide-comfyui-venv provide-page ## COMFYUI_DIR=DIR: the official templates on two ComfyUIs with simulated GPUs; SCENES=faults breaks them (Linux, as root)
 	@test -n "$(COMFYUI_DIR)" || { echo 'make test-household COMFYUI_DIR=DIR: DIR is a checkout of ComfyUI' >&2; exit 2; }
-	node test/setup/gpus.mjs --comfyui '$(COMFYUI_DIR)' --keep '$(KEEP)' $(if $(HOLD),--hold) $(if $(SLOWDOWN),--slowdown $(SLOWDOWN)) \
+	node test/setup/gpus.mjs --comfyui '$(COMFYUI_DIR)' --keep '$(KEEP)' $(if $(HOLD),--hold) \
 		$(if $(SECOND_VENV),--venv '$(SECOND_VENV)') $(if $(PACKS),--packs '$(PACKS)') --archive "$$($(MAKE) -s pack-archive PROGRAM='$(or $(PROGRAM),$(BIN)/distorch)' OUT='$(CACHE)/setup')" $(SCENES)
 
 DAYS ?= 1-500
@@ -302,7 +302,7 @@ chaos: $(BIN)/distorch-chaos ## SEEDS=1-300: a fault for each seed, in every pha
 $(BIN)/distorch-chaos: # always asked, as above
 	$(GO) build -tags chaosclock -ldflags '-s -w -checklinkname=0 -X main.stamp=$(RELEASE)+chaos' -o $@ ./cmd/distorch
 
-test-windows: ## the Windows build under Wine, which it installs into STORE; WINDOWS_TESTS=short, go, torch, comfyui, archive, guest, all or a list of packages
+test-windows: ## the Windows build under Wine, which it installs into STORE; WINDOWS_TESTS=short, go, torch, button, comfyui, archive, guest, all or a list of packages
 	sh test/windows/run.sh '$(STORE)' '$(or $(WINDOWS_TESTS),$(TESTS),all)' -p 4 -shuffle=$(SEED) -timeout=20m $(TESTFLAGS)
 
 # WEED=FILE names a SeaweedFS program that is installed already.
@@ -500,6 +500,9 @@ proto: ## generate the Go code of proto/
 
 generate: ## generate the assembly of the kernels, and the web page's types and bundle
 	$(GO) generate ./agent/... ./internal/page
+
+toolchain-pins: ## pin the Go toolchain of go.mod for the tab's button Set up distorch (downloads it for each system)
+	$(GO) -C tools run ./toolchainpins $(SYSTEMS)
 
 screenshots: $(BIN)/distorch chromium ## the dashboard's images in docs/img, from a real cluster with simulated GPUs
 	node test/page/screenshots.mjs

@@ -18,7 +18,7 @@ from .placement.routes import Engine, GroupDoubt, Route
 from .queued import Held, Queued
 from .records import File
 from .retries.failures import Failure
-from .retries.proofs import GuestVersion, Replacements
+from .retries.proofs import GuestVersion
 from .timing.estimates import Estimates, Subject
 from .timing.times import StoredTimes
 from .workers.job import Job, Reference
@@ -210,10 +210,11 @@ class GuestVersionRead(Event):
 
 
 @dataclass(frozen=True)
-class ReplacementsRead(Event):
+class GuestClassesRead(Event):
+    """A guest whose owner has allowed all installed nodes is ready."""
+
     gpu: str
-    replacements: Replacements | None  # It is None if its worker has replaced the same functions as ComfyUI.
-    proof: str = ""  # See Replacements.name_proof. It is set if that worker has passed a check.
+    lacking: Mapping[str, str]  # See Gaps.classes.
 
 
 @dataclass(frozen=True)

@@ -47,10 +47,6 @@ class Reason(enum.Enum):
         "its ComfyUI ({version}) differs from this PC's, and has yet to repeat an image of this workflow. "
         "It tries that while idle, after this GPU has made one"
     )
-    UNPROVEN_FUNCTION = (
-        "a node pack has replaced {function} on only one side, so its worker has yet to repeat an image of this "
-        "workflow. It tries that while idle, after this GPU has made one"
-    )
     SHARED_WITH_COMFYUI = "ComfyUI has models on {place}, so distorch's agent may not use that GPU"
     FAILED_DIRECT_JOBS = "{failure}"
     FAILED_JOBS = "{place} has failed repeatedly with this workflow"
@@ -190,6 +186,8 @@ class Reason(enum.Enum):
     COMFYUI_DECODES = "ComfyUI decodes an image of {gpu} itself, because {cause}"
     COMFYUI_RUNS_INPUT = "ComfyUI runs {name} for the other GPUs from now on, because {cause}"
     COMFYUI_RUNS_NODE = "ComfyUI runs {name} itself from now on, because {cause}"
+    GUEST_LEAVES_NODE = "this PC runs {name} instead of {gpu} from now on, because {cause}"
+    GUEST_LEAVES_PACKS = "this PC prepares more of this workflow for {gpu} from now on, because {cause}"
     CHILD_RESTARTS = "distorch will try {gpu} again soon, because {cause}"
     QUEUE_STAYS = "queued prompts are not sampled ahead: {cause}"
     QUEUE_STAYS_IN_PART = "queued prompts are not sampled ahead whole: {cause}"

@@ -17,6 +17,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+import comfy.samplers
 import execution
 import torch
 
@@ -51,12 +52,17 @@ class Tracer:
     """Only the thread that executes nodes uses it."""
 
     def __init__(
-        self, stamp_files: Callable[[graph.Node], Any], read_prompt: Callable[[], graph.Prompt], call_keys: Keys
+        self,
+        stamp_files: Callable[[graph.Node], Any],
+        read_prompt: Callable[[], graph.Prompt],
+        call_keys: Keys,
+        is_guest: bool = False,
     ) -> None:
         """read_prompt returns the running prompt, in whose nodes ComfyUI stores the results of IS_CHANGED."""
         self.code = ReplacedCode()
         self.variables = OwnVariables()
         self.call_keys = call_keys
+        self._is_guest = is_guest
         self._read_prompt = read_prompt
         self._stamp_files = stamp_files
         self._model_stamps = ModelStamps(stamp_files)
@@ -102,6 +108,7 @@ class Tracer:
             else:
                 described.obstacle = f"the input {name} of {cls.__name__}, which cannot be compared"
         Describer(described).add_data([data, self._stamp_files({"inputs": data})])
+        described.sources += _describe_choices(data)
         if (fingerprint := self._read_prompt().get(node, {}).get("is_changed")) is not None and not is_replaceable:
             described.sources.append(Lineage(f"{cls.__name__}.IS_CHANGED"))  # A miss then names that method.
             Describer(described.sources[-1]).add_data(fingerprint)
@@ -166,12 +173,22 @@ class Tracer:
         is_listed_loader = pack_code.is_of_pack(cls) and self.call_keys.tracker.is_replaceable_loader(cls)
         if not has_only_own_code(cls) and not is_listed_loader:
             hidden = (value for name in _list_hidden(cls) for value in inputs.get(name, ()))
-            describer = Describer(made, inherited, {id(instance), *map(id, hidden)}, received.models)
+            name_file = functools.partial(self._name_file, list_visible(cls, inputs))
+            describer = Describer(made, inherited, {id(instance), *map(id, hidden)}, received.models, name_file)
             describer.add_outputs(listed)
             made.has_pack_code |= describer.has_pack_code
             made.weights = [sample for model in describer.models for sample in self._sample_weights(model)]
             made.sources += self._describe_outdated(cls, inputs, describer)
         return made
+
+    def _name_file(self, inputs: Inputs, path: str) -> str:
+        """Returns the input that names a loaded file, or else its path. A guest has that file in another folder."""
+        parts = path.replace("\\", "/").split("/")
+        for name in sorted(value for listed in inputs.values() for value in listed if type(value) is str):
+            compared = name.replace("\\", "/").split("/")[-1 if self._is_guest else 0 :]
+            if parts[-len(compared) :] == compared:
+                return name
+        return path
 
     def _describe_outdated(self, cls: Any, inputs: Inputs, describer: Describer) -> list[Lineage]:
         """A key has the present stamps of a node's files, so a model from before their change needs the old ones."""
@@ -203,6 +220,16 @@ class Tracer:
                 original = changes.pop(place).original if place in changes else old
                 if new != original:
                     changes[place] = Change(cls.__name__, original, new)
+
+
+def _describe_choices(data: Inputs) -> list[Lineage]:
+    """Describes the inputs that name a sampler or a scheduler of this process.
+
+    Packs add such names. In a worker without that pack, ComfyUI's KSampler would silently use its first one instead.
+    """
+    known = (*comfy.samplers.KSampler.SAMPLERS, *comfy.samplers.KSampler.SCHEDULERS)
+    names = (value for listed in data.values() for value in listed if type(value) is str and value in known)
+    return [Lineage(f"the lookup of the sampler or scheduler {name}") for name in names]
 
 
 def _list_received(value: Any, snapshots: dict[torch.nn.Module, Snapshot]) -> list[Any]:

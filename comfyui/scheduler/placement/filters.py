@@ -29,14 +29,14 @@ if TYPE_CHECKING:
 # The following functions state which workflows each backend accepts.
 
 
-def _check_job(plan: Plan, gpu: GPU) -> Clause | None:
+def _check_job(state: State, plan: Plan, gpu: GPU) -> Clause | None:
     if plan.mode is Mode.SHARED:
         return Reason.ALL_SHARE_IMAGES()
     pc = gpu.node if gpu.accepts_guests else ""
     for file in plan.missing_files:
         if pc not in file.pcs:
             return Reason.REMOTE_FILE(name=file.name, pcs=" and ".join(file.pcs))
-    job = plan.jobs[gpu.worker_kind]
+    job = plan.read_job(state.choose_worker(plan, gpu.name), gpu.name)
     return Reason.REFUSED(refusal=job) if isinstance(job, Refusal) else None
 
 
@@ -96,12 +96,12 @@ def check_workers(state: State, plan: Plan) -> Clause | None:
 
 def check_child(state: State, plan: Plan | None, gpu: str) -> Clause | None:
     """Filters a GPU's worker. A plan of None stands for any workflow."""
-    return _check_capability(state, plan, gpu) or (None if plan is None else _check_code(state, plan, gpu))
+    return _check_capability(state, plan, gpu) or (None if plan is None else _check_version(state, plan, gpu))
 
 
 def lacks_only_proof(state: State, plan: Plan, gpu: str) -> bool:
-    """Returns whether nothing but its other code keeps a worker from a plan."""
-    return bool(_check_code(state, plan, gpu)) and not _check_capability(state, plan, gpu)
+    """Returns whether nothing but its version of ComfyUI keeps a worker from a plan."""
+    return bool(_check_version(state, plan, gpu)) and not _check_capability(state, plan, gpu)
 
 
 def _check_capability(state: State, plan: Plan | None, gpu: str) -> Clause | None:
@@ -114,18 +114,10 @@ def _check_capability(state: State, plan: Plan | None, gpu: str) -> Clause | Non
         return Reason.SAMPLING_AHEAD_OFF()
     if not state.settings.allows_direct_jobs:
         return Reason.DIRECT_JOBS_OFF()
-    if plan is not None and (rejection := _check_job(plan, listed)):
+    if plan is not None and (rejection := _check_job(state, plan, listed)):
         return rejection
     failure = state.explain_direct_backoff(plan, gpu)
     return Reason.FAILED_DIRECT_JOBS(failure=failure) if failure else None
-
-
-def _check_code(state: State, plan: Plan, name: str) -> Clause | None:
-    """Filters a worker with other code that has yet to repeat a workflow."""
-    if name not in state.proofs.replacements or plan.missing_files or (gpu := state.household.find(name)) is None:
-        return _check_version(state, plan, name)
-    function = state.proofs.find_unproven_function(gpu, plan)
-    return _check_version(state, plan, name) or (Reason.UNPROVEN_FUNCTION(function=function) if function else None)
 
 
 def _check_version(state: State, plan: Plan, name: str) -> Clause | None:
@@ -165,7 +157,7 @@ def check_partner(state: State, plan: Plan, gpu: str) -> Clause | None:
         return Reason.REMOTE_FILE(name=name, pcs=" and ".join(pcs))
     if gpu in state.proofs.versions:  # That key covers ComfyUI's version.
         return Reason.OTHER_VERSION()
-    job = state.find_job(plan, gpu)
+    job = state.find_job(plan, gpu, shares_steps=True)
     return Reason.NEEDS_NODE_OUTPUTS() if job is None or job.has_unknown_work else None
 
 

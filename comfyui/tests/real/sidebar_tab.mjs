@@ -39,25 +39,26 @@ try {
   const gain = tab.locator(".distorch-gain");
   await gain.getByText("Sampling took").click();
   await gain.getByText("This machine computed everything").waitFor();
-  const colours = [];
+  const hasTheme = (isDark) => {
+    const [red] = getComputedStyle(document.querySelector(".distorch-tab")).color.match(/\d+/);
+    return Number(red) > 127 === isDark; // A dark theme has light text.
+  };
   for (const palette of ["light", "dark"]) {
     await page.evaluate((id) => window.app.extensionManager.setting.set("Comfy.ColorPalette", id), palette);
-    await page.waitForFunction((dark) => (document.querySelector(".dark-theme") !== null) === dark, palette === "dark");
-    colours.push(await tab.evaluate((element) => getComputedStyle(element).color));
+    await page.waitForFunction(hasTheme, palette === "dark");
     await page.screenshot({ path: join(out, `sidebar-${palette}.png`) });
   }
-  assert.notEqual(colours[0], colours[1], "the tab ignores the theme");
 
   const memory = tab.locator("[data-fold=memory]");
   await memory.getByText("Models and memory").click();
   const unload = tab.getByRole("button", { name: "Unload" });
   await press(page, unload);
-  await page.getByText("The models are unloaded.").waitFor();
+  await page.getByText("The models are unloaded.").first().waitFor();
   await unload.waitFor({ state: "hidden" });
   await memory.getByText("test-f32").first().waitFor(); // an operator's deployment stays
 
   await tab.getByRole("button", { name: "Open the dashboard" }).click();
-  await page.getByText("This cluster was set up with commands").waitFor();
+  await page.getByText("This cluster was set up with commands").first().waitFor();
 
   await checkRoute(page, url);
   await checkPackQuestion(page, out);

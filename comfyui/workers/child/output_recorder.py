@@ -13,19 +13,21 @@ import uuid
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any
 
+import comfy.model_management
 import nodes
 import torch
 
 from ...cluster.cluster import memory_size
-from ...comfy_internals.host import call_cache, file_stamps, values
+from ...comfy_internals.host import call_cache, values
 from ...comfy_internals.host.call_cache import Call
 from ...node_outputs.calls import first_steps, keys, pack_code, tracking
 from ...node_outputs.calls import results as call_results
 from ...node_outputs.calls.description import NoKey
 from ...node_outputs.calls.results import check_finite
 from ...node_outputs.must_stay import MustStay
-from ...node_outputs.outputs import description, lineage, results, shown, tracer
+from ...node_outputs.outputs import description, lineage, results, shown, torch_settings, tracer
 from ...node_outputs.outputs.lineage import Traced
+from ...node_outputs.outputs.unused_code import UnusedCode
 from ...node_outputs.variables.watch import Observation, VariableWatch
 from ...prompts import graph
 from ...prompts.sockets import WEIGHT_TYPES
@@ -75,6 +77,7 @@ class _Run:
     shown_values: shown.Shown = dataclasses.field(default_factory=dict)
     last_step: list[Any] = dataclasses.field(default_factory=list)
     first_steps: first_steps.FirstSteps | None = None
+    settings: dict[str, str] = dataclasses.field(default_factory=torch_settings.read)  # From before the node.
 
 
 class OutputRecorder:
@@ -93,6 +96,7 @@ class OutputRecorder:
         """defer is set in a guest. It sends the results of sampled nodes in the background."""
         self.entries = FreshCache(node_tracer.call_keys.digests.compute)
         self.models = FreshModels()
+        self.unused = UnusedCode()
         self.watch = watch
         self.steps = StepSender(report)
         self._variables = variables
@@ -183,15 +187,20 @@ class OutputRecorder:
         try:
             with self._checking_models(run), weights or contextlib.nullcontext():
                 returned = await self._compute(run, compute)
+        except (MustStay, Withheld, comfy.model_management.InterruptProcessingException, torch.cuda.OutOfMemoryError):
+            raise
+        except Exception as error:  # A guest downloads nothing.
+            if run.activity.lacked:
+                raise MustStay(f"needs {run.activity.lacked}, which that PC lacks. Copy it there") from error
+            raise
         finally:
             may_have_written = weights is None or weights.may_have_written
             if is_receiver and (may_have_written or not self._has_only_patched(run, modules, returned)):
                 self.models.note_receiver(node)
         if run.activity.denied:
             raise MustStay(f"{run.activity.denied}, which only ComfyUI may do")
-        unsent = min(self.watch.missing, default="") if self._job["serves_rows"] else ""  # Rows have no such field.
-        suspected = run.activity.unsupplied or self.watch.unverified or unsent
-        if unverified := suspected if run.has_pack_code else run.activity.unverified:
+        suspected = run.activity.unsupplied or self.watch.unverified
+        if unverified := (suspected if run.has_pack_code else run.activity.unverified) or self._find_unsent_file():
             raise MustStay(f"may depend on {unverified}, which is not one of the job's models")
         executed = run.lines.encode()
         self._send_executed(node, executed)
@@ -210,6 +219,13 @@ class OutputRecorder:
                     self._adopt(run, entry, returned[0], generators)
         self._is_seeded |= run.activity.has_seeded
         return returned
+
+    def _find_unsent_file(self) -> str:
+        """Returns a file that a pack has used, if the job has a pack's node and sends rows, which name no files."""
+        if not self._job["serves_rows"] or self.watch.used_files is None:
+            return ""
+        classes = (nodes.NODE_CLASS_MAPPINGS[value["class_type"]] for value in self._job["prompt"].values())
+        return "" if all(map(tracer.has_only_own_code, classes)) else self.watch.used_files.name_any()
 
     def _begin_adoptable(self, run: _Run, cls: Any) -> None:
         code = self._tracer.code.describe()
@@ -297,7 +313,10 @@ class OutputRecorder:
         if is_sampling and job["serves_rows"]:
             with self._direct.running(call.method, traced_options) as check:
                 exchange = functools.partial(self._exchange_rows, job["id"])
-                row_server.serve(call, self._keys.compute(call), exchange, check, self._variables, job["warms_up"])
+                key = self._keys.compute(call)
+                row_server.serve(
+                    call, key, exchange, check, self._variables, self._tracer.code, self.unused, job["warms_up"]
+                )
         calling = self._direct.calling(call.method, traced_options)
         with self.steps.sending(job["id"], run.node) as send_step, calling:
             if is_sampling and job["tries_steps"]:
@@ -385,12 +404,14 @@ class OutputRecorder:
         assert run.conditions is not None
         if run.variables.obstacle:
             raise MustStay(run.variables.obstacle)
-        entry.is_lost = bool(run.variables.usage["changed"])
         data = [listed if values.is_data(listed) else None for listed in outputs]
         is_sampled = run.node in self._job["sampled"]
         # Another GPU would round the data differently, so ComfyUI takes that even if it must make the objects itself.
         has_objects = not all(map(values.is_data, self._list_connected(run.node, outputs)))
         is_repeated = has_objects and not self._may_keep_objects(run)
+        if not is_repeated and (setting := results.find_difference(run.settings, torch_settings.read())):
+            run.variables.usage["changed"] = f"torch:{setting}"
+        entry.is_lost = bool(run.variables.usage["changed"])
         entry.files.update(run.activity.named)
         for socket, listed in enumerate(data):
             if listed is None and not is_repeated:
@@ -408,14 +429,17 @@ class OutputRecorder:
         continued = [
             name for name in used if (continues_torch if name in of_torch else name not in run.activity.seeded)
         ]
-        readers = () if self._is_guest else graph.ancestors(self._job["prompt"], [run.node])  # A guest names no path.
-        missing: file_stamps.Stamps = dict.fromkeys(sorted(self.watch.missing) if run.has_pack_code else (), ())
+        if self.watch.used_files is None:
+            files = self.entries.list_files(graph.ancestors(self._job["prompt"], [run.node]))
+        else:  # A guest names no path.
+            files = self.watch.used_files.read_fingerprints()
         result: results.Result = {
             "outputs": data,
             "shown": run.shown_values,
             "is_repeated": is_repeated,
-            "files": {**self.entries.list_files(readers), **missing},
+            "files": files,
             "variables": run.variables.usage,
+            "unused_code": self.unused.list_unused(),
             "generators_before": {name: generators[name] for name in continued},
             "generators_after": {name: after[name] for name in used},
             "leaves_state": run.leaves_state,

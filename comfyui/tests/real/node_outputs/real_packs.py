@@ -17,6 +17,7 @@ PACKS = (
     "ComfyUI_IPAdapter_plus",
     "ComfyUI_UltimateSDUpscale",
     "RES4LYF",
+    "efficiency-nodes-comfyui",
     "rgthree-comfy",
 )
 AMPLE_RAM_MIB = 1 << 20
@@ -91,6 +92,31 @@ def ultimate_upscale(g):
     )
 
 
+def efficient(g):
+    sizes = {"empty_latent_width": 64, "empty_latent_height": 64}
+    loader = g.add("Efficient Loader", ckpt_name="xl.safetensors", positive="a fox", negative="blurry", **sizes)[0]
+    g.model, positive, negative, latent, vae = ([loader, socket] for socket in range(5))
+    g.texts = {"positive": positive, "negative": negative}
+    return [g.sample("KSampler (Efficient)", latent, optional_vae=vae, preview_method="none")[0], 5]
+
+
+def efficient_sampler(g, latent=None):
+    """The pack keeps a result by its node's id, so that id is fixed."""
+    g["efficient"] = g.pop(g.load().sample("KSampler (Efficient)", latent, optional_vae=g.vae)[0])
+    return ["efficient", 5]
+
+
+def set_precision(bits):
+    """Returns a workflow that sets PyTorch's default dtype, and samples nothing."""
+
+    def build(g):
+        latent = g.add("Set Precision", latent_image=g.make_latent(), precision=bits, set_default=True)
+        g.add("PreviewAny", source=latent)
+        return g.make_image()
+
+    return build
+
+
 QUEUED = (face_detailer, ip_adapter, clown_sampler, clownshark_sampler, wan_nag, scheduled_cfg, wrapper, interpolation)
 WORKFLOWS = (*QUEUED, passed, packs_loader, upscaled, ultimate_upscale)
 
@@ -121,6 +147,34 @@ class RealPacks(Case):
             self.assertEqual((result.engine, result.products), ("comfyui", 0), result.log)
             self.assert_like_fresh(result, wrapper, seed)
         self.assertGreater(count_own_loads(), loads)
+
+    def test_a_sampler_that_keeps_its_results_in_a_variable_stays_in_comfyui(self):
+        for build in (efficient_sampler, efficient):
+            for seed in range(2):
+                result = self.serve(build, seed)
+                self.assertIn("tsc_utils.", result.log)
+                self.assert_like_fresh(result, build, seed)
+
+    def test_that_variable_decides_the_samplers_image(self):
+        """The pack compares no noise mask, so ComfyUI alone returns the earlier latent. A worker would not."""
+
+        def masked(g):
+            mask = g.add("SolidMask", value=0.5, width=64, height=64)
+            return efficient_sampler(g, g.add("SetLatentNoiseMask", samples=g.make_latent(), mask=mask))
+
+        first, second = (self.pc.compute(self.pc.make(build, self.tag)) for build in (efficient_sampler, masked))
+        numpy.testing.assert_array_equal(second.values, first.values)
+        self.assertFalse(numpy.array_equal(self.pc.compute_fresh(masked).values, second.values))
+
+    def test_the_default_dtype_of_an_earlier_prompt_reaches_the_child(self):
+        def scheduled(g):
+            return g.load().render(scheduler="karras", steps=5)  # That schedule has the default dtype.
+
+        stock = self.assert_served(scheduled)[0]
+        self.addCleanup(self.pc.compute, self.pc.make(set_precision("32"), self.tag))
+        self.pc.compute(self.pc.make(set_precision("64"), self.tag))
+        self.tag = self.pc.make_tag()
+        self.assertFalse(numpy.array_equal(self.assert_served(scheduled)[0].values, stock.values))
 
     def test_pixels_fp8_with_lora(self):
         """ComfyUI rounds the patched weights only after its first forward, so the reference has the same history."""
