@@ -182,7 +182,7 @@ class Tracer:
         return made
 
     def _name_file(self, inputs: Inputs, path: str) -> str:
-        """Returns the input that names a loaded file, or else its path. A guest has that file in a folder of its own."""
+        """Returns the input that names a loaded file, or else its path. A guest has that file in another folder."""
         parts = path.replace("\\", "/").split("/")
         for name in sorted(value for listed in inputs.values() for value in listed if type(value) is str):
             compared = name.replace("\\", "/").split("/")[-1 if self._is_guest else 0 :]
