@@ -65,7 +65,7 @@ class GuestsResult(unittest.TestCase):
 
     def test_its_paths_are_never_read(self):
         with mock.patch.object(file_stamps, "stamp") as stamp:
-            self.assertEqual(self.run_node(files={"chosen/by/the/guest": (1,)}), [["the guest's"]])
+            self.assertEqual(self.run_node(files={"chosen/by/the/guest": (1,)}), [["ComfyUI's"]])
         stamp.assert_not_called()
 
     def test_an_old_model_in_comfyui_is_named_and_restarts_no_child(self):

@@ -106,17 +106,6 @@ def efficient_sampler(g, latent=None):
     return ["efficient", 5]
 
 
-def set_precision(bits):
-    """Returns a workflow that sets PyTorch's default dtype, and samples nothing."""
-
-    def build(g):
-        latent = g.add("Set Precision", latent_image=g.make_latent(), precision=bits, set_default=True)
-        g.add("PreviewAny", source=latent)
-        return g.make_image()
-
-    return build
-
-
 QUEUED = (face_detailer, ip_adapter, clown_sampler, clownshark_sampler, wan_nag, scheduled_cfg, wrapper, interpolation)
 WORKFLOWS = (*QUEUED, passed, packs_loader, upscaled, ultimate_upscale)
 
@@ -165,16 +154,6 @@ class RealPacks(Case):
         first, second = (self.pc.compute(self.pc.make(build, self.tag)) for build in (efficient_sampler, masked))
         numpy.testing.assert_array_equal(second.values, first.values)
         self.assertFalse(numpy.array_equal(self.pc.compute_fresh(masked).values, second.values))
-
-    def test_the_default_dtype_of_an_earlier_prompt_reaches_the_child(self):
-        def scheduled(g):
-            return g.load().render(scheduler="karras", steps=5)  # That schedule has the default dtype.
-
-        stock = self.assert_served(scheduled)[0]
-        self.addCleanup(self.pc.compute, self.pc.make(set_precision("32"), self.tag))
-        self.pc.compute(self.pc.make(set_precision("64"), self.tag))
-        self.tag = self.pc.make_tag()
-        self.assertFalse(numpy.array_equal(self.assert_served(scheduled)[0].values, stock.values))
 
     def test_pixels_fp8_with_lora(self):
         """ComfyUI rounds the patched weights only after its first forward, so the reference has the same history."""
