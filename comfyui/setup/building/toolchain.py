@@ -10,6 +10,7 @@ import functools
 import hashlib
 import os
 import pathlib
+import re
 import shutil
 import subprocess
 import sys
@@ -110,7 +111,8 @@ def _read_proxy_setting() -> str:
 
 @functools.lru_cache(maxsize=1)
 def _read_version(go: pathlib.Path) -> str:
-    return _ask(go, "GOVERSION").removeprefix("go")
+    """Returns 1.27 for go1.27rc1, because a release candidate is older than 1.27.0 and refuses to build for it."""
+    return re.sub(r"(rc|beta)\d.*", "", _ask(go, "GOVERSION").removeprefix("go"))
 
 
 def _ask(go: pathlib.Path, setting: str) -> str:

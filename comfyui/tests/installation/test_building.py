@@ -147,7 +147,7 @@ class Button(GitClone):
         self.assert_screen("inviting")
 
     def test_installed_go_is_used_if_it_is_new_enough(self):
-        self.install_go("1.98.9", "old")
+        self.install_go("1.99rc2", "old")
         os.environ["STORED_PROXY"] = f"{os.environ.pop('GOPROXY')}/stored"
         self.assert_failure("/stored: it answered with status 404")
         self.pin("plan9-386")
