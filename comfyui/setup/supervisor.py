@@ -65,7 +65,7 @@ class Supervisor:
         self._crashes, self._started_at = 0, 0.0
         self._clone = program.find_buildable_clone()
         self._builder = Builder(self._clone, lambda: self._clicks.put(Click(BUILT))) if self._clone else None
-        self._loaded_commit = updates.read_head(self._clone) if self._clone else ""  # of this process's node pack
+        self._loaded_pack = updates.identify_pack(self._clone) if self._clone else None
         with contextlib.suppress(OSError):  # It precedes the first request. _store tries again, and reports a failure.
             _protect_connection(is_paired=bool(self._marker) or connection.read_managed() is not None)
 
@@ -124,7 +124,7 @@ class Supervisor:
 
     def _adopt_built_program(self) -> float:
         """Has the next step start the new program. A node pack from before a pull keeps its running manager."""
-        is_pack_current = self._clone and updates.read_head(self._clone) == self._loaded_commit
+        is_pack_current = self._clone and updates.identify_pack(self._clone) == self._loaded_pack
         if self._marker and (not self._manager or is_pack_current and program.find().version != self._running_version):
             self._screen, self._running_version = screens.STARTING, None
             self._close_manager()

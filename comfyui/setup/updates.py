@@ -38,9 +38,9 @@ def find_problem(running_version: str | None, now: float) -> SetupError | None:
     return None
 
 
-def read_head(clone: pathlib.Path) -> str:
-    """Returns the clone's commit, or "" if it is unknown."""
-    return _resolve_commit(clone, "HEAD")
+def identify_pack(clone: pathlib.Path) -> tuple[str, str]:
+    """Returns the release and the commit of the node pack on the disk. The commit is "" without git."""
+    return installed.read_pack_version(), _resolve_commit(clone, "HEAD")
 
 
 @functools.lru_cache(maxsize=1)
@@ -50,7 +50,7 @@ def _find_unbuilt_commit(clone: pathlib.Path, version: str, _period: int) -> str
     if build == "devel" or release != installed.read_pack_version():  # program.find has refused older releases.
         return ""
     built_commit = build.removesuffix(".dirty") or _resolve_commit(clone, f"v{release}")
-    head = read_head(clone)
+    head = _resolve_commit(clone, "HEAD")
     return "" if head.startswith(built_commit) else head
 
 

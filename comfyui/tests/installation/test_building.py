@@ -248,6 +248,16 @@ class Button(GitClone):
         self.assert_screen("ready")
         self.assertEqual((self.read_problems(), self.supervisor._running_version), ("", f"{self.release}+{commit}"))
 
+    def test_new_release_keeps_the_running_manager_without_git(self):
+        self.assert_success()
+        (self.root / "path" / "git").unlink()
+        self.restart_comfyui()
+        self.begin(self.ready())
+        self.enterContext(mock.patch.object(program.installed, "read_pack_version", return_value="98.0.0"))
+        self.build("98.0.0+devel", "next")
+        self.press()
+        self.assertRegex(self.read_problems(), "^distorch was updated.*Restart ComfyUI")
+
     def test_program_of_an_older_release_does_not_start_until_it_is_built(self):
         self.assert_success()
         self.begin(self.ready())
