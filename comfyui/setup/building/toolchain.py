@@ -66,6 +66,8 @@ def compute_checksum(file: pathlib.Path) -> str:
     try:
         with zipfile.ZipFile(file) as archive:
             for entry in sorted(archive.infolist(), key=lambda entry: entry.filename):
+                if "\n" in entry.filename:  # One such name could stand for several files.
+                    return ""
                 digest = hashlib.sha256()
                 with archive.open(entry) as content:
                     while chunk := content.read(download.CHUNK_BYTES):

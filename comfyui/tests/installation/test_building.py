@@ -287,6 +287,7 @@ class Parts(unittest.TestCase):
         """Go's own checksum of a go.mod is that of an archive with only this file."""
         archive = io.BytesIO(make_zip({"go.mod": "module golang.org/toolchain\n"}))
         self.assertEqual(toolchain.compute_checksum(archive), "h1:8wlg68NqwW7eMnI1aABk/C2pDYXj8mrMY4TyRfiLeS0=")
+        self.assertEqual(toolchain.compute_checksum(io.BytesIO(make_zip({"a\nb": ""}))), "")
 
     def test_default_proxy_and_scheme(self):
         self.assertEqual(download.list_proxies(""), [(download.DEFAULT_PROXY, False)])
