@@ -10,6 +10,7 @@ import functools
 import hashlib
 import os
 import pathlib
+import re
 import shutil
 import subprocess
 import sys
@@ -65,6 +66,8 @@ def compute_checksum(file: pathlib.Path) -> str:
     try:
         with zipfile.ZipFile(file) as archive:
             for entry in sorted(archive.infolist(), key=lambda entry: entry.filename):
+                if "\n" in entry.filename:  # One such name could stand for several files.
+                    return ""
                 digest = hashlib.sha256()
                 with archive.open(entry) as content:
                     while chunk := content.read(download.CHUNK_BYTES):
@@ -110,7 +113,8 @@ def _read_proxy_setting() -> str:
 
 @functools.lru_cache(maxsize=1)
 def _read_version(go: pathlib.Path) -> str:
-    return _ask(go, "GOVERSION").removeprefix("go")
+    """Returns 1.27 for go1.27rc1, because a release candidate is older than 1.27.0 and refuses to build for it."""
+    return re.sub(r"(rc|beta)\d.*", "", _ask(go, "GOVERSION").removeprefix("go"))
 
 
 def _ask(go: pathlib.Path, setting: str) -> str:

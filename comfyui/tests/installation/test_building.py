@@ -147,7 +147,7 @@ class Button(GitClone):
         self.assert_screen("inviting")
 
     def test_installed_go_is_used_if_it_is_new_enough(self):
-        self.install_go("1.98.9", "old")
+        self.install_go("1.99rc2", "old")
         os.environ["STORED_PROXY"] = f"{os.environ.pop('GOPROXY')}/stored"
         self.assert_failure("/stored: it answered with status 404")
         self.pin("plan9-386")
@@ -248,6 +248,16 @@ class Button(GitClone):
         self.assert_screen("ready")
         self.assertEqual((self.read_problems(), self.supervisor._running_version), ("", f"{self.release}+{commit}"))
 
+    def test_new_release_keeps_the_running_manager_without_git(self):
+        self.assert_success()
+        (self.root / "path" / "git").unlink()
+        self.restart_comfyui()
+        self.begin(self.ready())
+        self.enterContext(mock.patch.object(program.installed, "read_pack_version", return_value="98.0.0"))
+        self.build("98.0.0+devel", "next")
+        self.press()
+        self.assertRegex(self.read_problems(), "^distorch was updated.*Restart ComfyUI")
+
     def test_program_of_an_older_release_does_not_start_until_it_is_built(self):
         self.assert_success()
         self.begin(self.ready())
@@ -277,6 +287,7 @@ class Parts(unittest.TestCase):
         """Go's own checksum of a go.mod is that of an archive with only this file."""
         archive = io.BytesIO(make_zip({"go.mod": "module golang.org/toolchain\n"}))
         self.assertEqual(toolchain.compute_checksum(archive), "h1:8wlg68NqwW7eMnI1aABk/C2pDYXj8mrMY4TyRfiLeS0=")
+        self.assertEqual(toolchain.compute_checksum(io.BytesIO(make_zip({"a\nb": ""}))), "")
 
     def test_default_proxy_and_scheme(self):
         self.assertEqual(download.list_proxies(""), [(download.DEFAULT_PROXY, False)])
