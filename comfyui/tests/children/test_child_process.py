@@ -148,6 +148,13 @@ class Pipes(unittest.TestCase):
         self.assertEqual(sorted(each["digest"] for each in messages if "digest" in each), ["other", "text", "video"])
         self.assertEqual(messages[-1], {"type": "job", "inputs": ["other", "video"]})
 
+    def test_data_that_the_previous_job_has_not_used_is_sent_again(self):
+        """A child keeps only the data of its latest job."""
+        for digest in ("cat", "dog", "cat"):
+            self.child.send_job({"type": "job"}, {digest: b"1"})
+            self.assertEqual(self.receive(), {"type": "input", "digest": digest})
+            self.assertEqual(self.receive(), {"type": "job", "inputs": [digest]})
+
 
 class Processes(unittest.TestCase):
     def test_channel_checks_lengths(self):

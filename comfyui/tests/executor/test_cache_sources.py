@@ -5,11 +5,15 @@
 
 import types
 import unittest
+from unittest import mock
 
 from rig.workflows import node
 
 from comfyui.executor.cache_sources import CacheSources, Helper, PromptSources
+from comfyui.executor.hooks import Hooks
 from comfyui.executor.loaded_files import LoadedFiles, identify_instance
+from comfyui.executor.running import RunningPrompt
+from comfyui.executor.ways.shared_forward import SharedForward
 from comfyui.prompts.graph import Rewritten
 from comfyui.prompts.plan import Plan
 from comfyui.workers.planning.files import Reference
@@ -63,3 +67,24 @@ class Sources(unittest.TestCase):
         executor = types.SimpleNamespace(caches=types.SimpleNamespace(outputs=outputs, objects=objects))
         adapter.evict(executor, bool, lambda instance: identify_instance(instance) not in readers)
         self.assertEqual([list(objects.cache), list(expanded.cache)], [["counter"], ["counter"]])
+
+
+class SharedSteps(unittest.TestCase):
+    def test_the_latent_of_an_excluded_partner_leaves_the_cache(self):
+        dispatcher = mock.Mock()
+        dispatcher.query.return_value = False, False  # No check needs this prompt.
+        running = RunningPrompt(mock.Mock(plan=Plan()), mock.Mock())
+        way = SharedForward(dispatcher, running, {"sampler": mock.Mock(partner=mock.Mock(gpu="attic"))})
+        way.begin()
+        outputs = mock.Mock(cache=dict.fromkeys(["text", "sampler"]), subcaches={})
+        outputs.cache_key_set.get_data_key = str
+        executor = mock.Mock(caches=mock.Mock(outputs=outputs, objects=mock.Mock(cache={}, subcaches={})))
+        call = mock.Mock(prompt=PROMPT, executor=executor)
+        followed = mock.Mock(call=call, prompt=PROMPT, turn=mock.Mock(way=way), sources=PromptSources())
+        hooks = Hooks(mock.Mock(), dispatcher, mock.Mock(), mock.Mock())
+        hooks._tracer = mock.Mock()
+        hooks._record_sources(followed, running)
+        for excluded, kept in (("den", ["text", "sampler"]), ("attic", ["text"])):
+            dispatcher.apply_exclusions().excluded = [excluded]
+            hooks._evict_excluded(executor)
+            self.assertEqual(list(outputs.cache), kept)

@@ -5,10 +5,12 @@
 
 import types
 import unittest
+from unittest import mock
 
 import torch
 
-from comfyui.executor.shared_steps import Part, divide_step
+from comfyui.executor.shared_steps import Part, SharedSampling, divide_step
+from comfyui.scheduler.placement.division import Partner
 from comfyui.shared_forward import steps
 
 ALL = slice(None)
@@ -84,6 +86,38 @@ class Division(unittest.TestCase):
     def test_a_hint_for_each_condition_keeps_the_step_whole(self):
         condition = make_condition(control=types.SimpleNamespace(cond_hint_original=torch.zeros(2, 3)))
         self.assertIsNone(divide_step(None, [condition, condition], 1, 50))
+
+
+class Calls(unittest.TestCase):
+    """The partner has only the model, the conditions and the options with which the sampling has begun."""
+
+    def is_shared(self, **changes):
+        conds = {"positive": make_condition(), "negative": make_condition()}
+        options = {"transformer_options": {}}
+        sampling = SharedSampling(mock.Mock(), None, None, "sampler", Partner("attic", "attic", 50, is_equal=True))
+        sampling._guider = guider = types.SimpleNamespace(conds=conds, inner_model=object())
+        sampling._options = steps.identify_options(options)
+        call = {
+            "model": guider.inner_model,
+            "conds": list(conds.values()),
+            "x_in": torch.zeros(1, 3),
+            "timestep": torch.ones(1),
+            "model_options": options,
+        }
+        with mock.patch.object(sampling, "_compute_parts", return_value=([], [])) as compute_parts:
+            sampling._compute_step(mock.Mock(), **{**call, **changes})
+        return compute_parts.called
+
+    def test_a_call_that_the_sampler_has_changed_stays_in_comfyui(self):
+        self.assertTrue(self.is_shared())
+        changes = {
+            "model": object(),
+            "conds": [make_condition(), make_condition()],
+            "timestep": torch.ones(1, 3),
+            "model_options": {"transformer_options": {"patches_replace": {"attn1": {0: print}}}},
+        }
+        for name, value in changes.items():
+            self.assertFalse(self.is_shared(**{name: value}), name)
 
 
 class Patches(unittest.TestCase):

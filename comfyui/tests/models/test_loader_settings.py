@@ -154,6 +154,15 @@ class Patches(unittest.TestCase):
             plan = self.plan(name, weight_dtype)
             self.assertIn("sampler", plan.split.nodes)
 
+    def test_lora_on_fp8_weights_counts_behind_another_patch(self):
+        prompt = unchanged(
+            model=node("UNETLoader", unet_name="large.safetensors", weight_dtype="fp8_e5m2"),
+            patch=node("ApplyPatch", model=["model", 0]),
+            lora=node("LoraLoader", model=["patch", 0]),
+            sampler=sampler(model=["lora", 0]),
+        )
+        self.assertIn("node model (UNETLoader) stores its weights in fp8", str(plan_of(prompt).split))
+
     def test_only_a_local_job_with_node_outputs_merges_with_a_replaced_method(self):
         host = moves.Host(find_wrapper=lambda code: "a pack" if code == moves.MERGE_METHOD else "")
         merging = self.plan("LoraLoaderModelOnly", "default", host, "large.ckpt")

@@ -34,6 +34,16 @@ class CheckDialog(unittest.TestCase):
         self.assertIn('"All together"', subprocess.check_output(["node", script], text=True))
 
 
+class PackQuestion(unittest.TestCase):
+    def test_each_button_allows_only_the_packs_that_it_names(self):
+        script = pathlib.Path(__file__).parents[1] / "pack_question.mjs"
+        expected = {
+            "Allow the ticked packs": {"allowed": ["ticked"], "declined": ["unticked"]},
+            "Allow none": {"allowed": [], "declined": ["ticked", "unticked"]},
+        }
+        self.assertEqual(json.loads(subprocess.check_output(["node", script], text=True)), expected)
+
+
 class Page(case.Connected):
     def open(self, workflow=(), prompt=None):
         cases = {"widgets": {n: widgets(n) for n in (LOADER, PLAN)}, "workflow": workflow, "prompt": prompt or {}}
