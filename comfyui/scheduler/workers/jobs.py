@@ -235,6 +235,8 @@ def _leave_failed_node_to_comfyui(state: State, job: Job) -> bool:
     is_avoidable = job.has_failed_in_data_node or _has_failed_in_pack(job)
     if job.failure is None or job.failure.stage != failures.NODE or not is_avoidable:
         return False
+    if node in job.cut.sent:  # ComfyUI has run it already, so the next job would be the same.
+        return False
     name = job.item.prompt[node]["class_type"]
     state.backoffs.count(Scope(Attempt.DATA_NODE, work=job.plan.digests[node]), name)
     state.outdate_plans(includes_latest=True)

@@ -284,6 +284,10 @@ class Refusals(SecondGPU):
         outputs = {self.state.window[0].plan.digests["words"]: Held([["a circle"]], frozenset({0}))}
         self.report(events.OutputsHeld(outputs))
         self.assertEqual((self.list_children(), self.job.cut.sent), (["second"], ["words"]))
+        first = self.job
+        self.end_job(Failure("node", "the input is missing", ""), "words")
+        jobs = [job for job in self.list_sent() if job.item.prompt == first.item.prompt]
+        self.assertEqual([job.cut.sent for job in jobs], [[], ["words"]], "another job would fail in the same way")
 
     def test_try_again_returns_to_a_direct_child(self):
         self.run_alone()
