@@ -223,16 +223,23 @@ class OutputAdoption(JobReader):
         named = [path for value in self._job.item.prompt.values() for path in files.stamp(value)]
         return [*named, *pack_files.list_paths(result["files"], labels.list_installed_packs())]
 
+    def _needs_equal_files(self, node: str) -> bool:
+        """With missing files, only a pack's result that ComfyUI could compute too needs them. It may serve later."""
+        if not self._plan.missing_files:
+            return True
+        cut = self._job.cut
+        computed = set(graph.ancestors(cut.prompt, [node])).difference(cut.sent)
+        has_pack = any(each not in self._plan.classes or not self._plan.classes[each].is_builtin for each in computed)
+        return has_pack and computed.isdisjoint(self._job.own_plan.missing_loaders)
+
     def _compare_result(self, node: str, result: results.Result) -> None:
         # A guest's files count by their identities in the key. It must not make this PC read a path of its choice.
         if not self._job.is_guest and (path := file_stamps.find_changed(result["files"])):
             cause = f"{os.path.basename(path)}, which has changed on the disk and affects {self._name(node)}"
             raise Difference(cause, has_other_data=True)
-        if self._job.is_guest and (found := pack_files.find_mismatch(result["files"], labels.list_installed_packs())):
-            gpu = self._job.gpu
-            state = f"{gpu} lacks" if found.is_missing_there else f"differs on {gpu}"
-            cause = f"only {gpu} has" if found.is_missing_here else f"{state}. Copy it there"
-            raise Difference(f"{found.name}, which {cause}", has_other_data=True, is_stale=True)
+        fingerprints = result["files"] if self._job.is_guest and self._needs_equal_files(node) else {}
+        if found := pack_files.find_mismatch(fingerprints, labels.list_installed_packs()):
+            raise Difference(found.describe(self._job.gpu), has_other_data=True, is_stale=True)
         states = results.read_generators()
         expected = {} if self._plan.missing_files else result["generators_before"]
         if any(states.get(name) != state for name, state in results.resolve_counterpart(expected).items()):

@@ -21,7 +21,7 @@ from ..comfy_internals.host.call_cache import Call
 from ..gain import wording
 from ..node_outputs.calls import first_steps, keys, results, surroundings
 from ..node_outputs.calls.description import NoKey
-from ..node_outputs.outputs import replaced_code
+from ..node_outputs.outputs import pack_files, replaced_code
 from ..node_outputs.outputs.tracer import Tracer
 from ..node_outputs.variables import labels
 from ..scheduler import events
@@ -271,6 +271,10 @@ class SharedSampling:
             is_unused = replaced_code.is_function(label) and label in observed["unused_code"]
             if not is_unused and label not in surroundings.CALLERS:  # The key covers the arguments that those pass on.
                 raise Unusable(Reason.OTHER_SAMPLING(difference=f"used {cause}"))
+        if found := pack_files.find_mismatch(observed["files"], labels.list_installed_packs()):
+            obstacle = Reason.OTHER_SAMPLING(difference=f"looked for {found.describe(self.partner.gpu)}")
+            self._dispatcher.post(events.SharingEnded(self.partner, obstacle, is_stale=True))
+            raise Unusable(obstacle)
         used = observed["variables"]
         if label := used["changed"] or self._tracer.variables.find_difference(used, None, self._job.job.is_guest):
             raise Unusable(Reason.OTHER_SAMPLING(difference=f"another value of the variable {labels.show(label)}"))

@@ -221,13 +221,13 @@ def note_missed_call(state: State, running: Running, event: events.CallMissed) -
     running.miss_reason = event.reason
     if (job := running.job) is None:
         return
-    if event.has_other_data and not state.backoffs.count(_identify_inputs(job), event.reason):
-        if event.is_stale:
-            jobs.restart_child(state, job, f"it is outdated, because of {event.reason}")
-    elif job.is_guest:
-        jobs.distrust_guest(state, job, event.reason)
-    else:
-        jobs.fail_direct(state, job, f"of {event.reason}", failures.ADOPTION)
+    if not event.has_other_data or state.backoffs.count(_identify_inputs(job), event.reason):
+        if job.is_guest:
+            jobs.distrust_guest(state, job, event.reason)
+        else:
+            jobs.fail_direct(state, job, f"of {event.reason}", failures.ADOPTION)
+    if event.is_stale:  # Otherwise the jobs of other workflows would miss too.
+        jobs.restart_child(state, job, f"it is outdated, because of {event.reason}")
 
 
 def _identify_inputs(job: Job) -> Scope:

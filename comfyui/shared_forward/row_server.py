@@ -12,6 +12,7 @@ import comfy.samplers
 import torch
 
 from ..comfy_internals.host.call_cache import Call
+from ..comfy_internals.host.file_stamps import Stamps
 from ..node_outputs.calls import keys, results
 from ..node_outputs.must_stay import MustStay
 from ..node_outputs.outputs.replaced_code import ReplacedCode
@@ -28,6 +29,7 @@ def serve(
     variables: VariableWatch,
     code: ReplacedCode,
     unused: UnusedCode,
+    read_files: Callable[[], Stamps],
     warms_up: bool,
 ) -> NoReturn:
     """Answers until ComfyUI cancels the job.
@@ -55,12 +57,15 @@ def serve(
 
         if warms_up:  # Dynamic VRAM loads the weights in the first forward, for which no step should wait.
             compute({"conditions": list(guider.conds)[:1], "x": noise, "timestep": sigmas[0].expand(len(noise))})
+        read_files()  # That caches the digests, for which no step should wait either.
         rows = exchange(greeting)
         with variables.watching(None, ()) as observation:
             outputs = compute(rows)
         if observation.obstacle:
             raise MustStay(observation.obstacle)
-        observed = steps.Observed(variables=observation.usage, code=code.describe(), unused_code=unused.list_unused())
+        observed = steps.Observed(
+            variables=observation.usage, code=code.describe(), unused_code=unused.list_unused(), files=read_files()
+        )
         answer = steps.Answer(outputs=outputs, observed=observed)
         while True:
             check()

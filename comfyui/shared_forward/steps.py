@@ -56,11 +56,12 @@ class Rows(TypedDict):
 
 
 class Observed(TypedDict):
-    """The variables and the code of a child's first model call."""
+    """The variables, the code and the packs' files of a child's first model call."""
 
     variables: Usage
     code: dict[str, str]  # See ReplacedCode.describe.
     unused_code: list[str]  # See UnusedCode.list_unused.
+    files: dict[str, tuple[int, ...]]  # Only a guest has any. See UsedFiles.read_fingerprints.
 
 
 class Answer(TypedDict):

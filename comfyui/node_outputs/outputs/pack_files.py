@@ -38,6 +38,12 @@ class Mismatch(NamedTuple):
     is_missing_there: bool
     is_missing_here: bool
 
+    def describe(self, gpu: str) -> str:
+        """Returns the file's name with a relative clause. gpu is that of the guest."""
+        state = f"{gpu} lacks" if self.is_missing_there else f"differs on {gpu}"
+        cause = f"only {gpu} has" if self.is_missing_here else f"{state}. Copy it there"
+        return f"{self.name}, which {cause}"
+
 
 def list_roots(packs: Iterable[str]) -> Roots:
     return [*((labels.name_pack(pack), pack) for pack in packs), (MODELS_ROOT, folder_paths.models_dir)]
@@ -126,9 +132,27 @@ class UsedFiles:
         self._allows_models = allows_models
         self._roots = list_roots(packs)
         self._used: dict[str, tuple[str, tuple[int, ...]]] = {}  # By name: the path, and its stamp at each use.
+        self._readable: dict[str, str] = {}  # The result of list_readable, by the paths with resolved folders.
 
     def list_readable(self) -> list[str]:
-        return [path for _, folder in self._roots for path in list_models(folder) if os.access(path, os.R_OK)]
+        """Keeps the result for note_folder, because a job's thread may not list all folders."""
+        paths = [path for _, folder in self._roots for path in list_models(folder) if os.access(path, os.R_OK)]
+        folders = {folder: os.path.realpath(folder) for folder in set(map(os.path.dirname, paths))}
+        self._readable = {os.path.join(folders[os.path.dirname(path)], os.path.basename(path)): path for path in paths}
+        return paths
+
+    def note_folder(self, folder: str, is_opened: bool) -> None:
+        """Notes the readable files below a folder, because native code may read them unseen.
+
+        Unless such code has got the folder, only a model directory counts. Another one may hold all of a PC's models.
+        """
+        real = os.path.join(os.path.realpath(folder), "")
+        if config := self._readable.get(real + CONFIG_FILE):
+            self.note(os.path.dirname(config))
+        for name, path in self._readable.items() if config or is_opened else ():
+            is_below = name.startswith(real) or path.startswith(os.path.join(folder, ""))  # A subfolder may be a link.
+            if is_below and not os.path.basename(path).startswith("."):
+                self.note(path)
 
     def note(self, path: str) -> str:
         """Takes an absolute path. Returns its name for the user, or "" if it has no fingerprint."""
@@ -136,14 +160,12 @@ class UsedFiles:
             for folder in (root, os.path.realpath(root)):
                 if path.startswith(prefix := os.path.join(folder, "")) and _has_fingerprint(path, folder):
                     parts = path.removeprefix(prefix).split(os.sep)
-                    name, stamp = "/".join([label, *parts]), file_stamps.stamp(path)
+                    name = "/".join([label, *parts])
+                    stamp = file_stamps.stamp(path)
                     if self._used.setdefault(name, (path, stamp))[1] != stamp:
                         self._used[name] = path, CHANGED
                     return _show(root, parts)
         return ""
-
-    def name_any(self) -> str:
-        return min(self._used, default="")
 
     def read_fingerprints(self) -> Stamps:
         return {

@@ -76,6 +76,8 @@ def end(state: State, running: Running, event: events.SharingEnded) -> None:
         _drop_out(state, running, event.partner.gpu, event.obstacle)
     running.chosen_gpu = ""
     drop_job(state, running, "its sampling has ended")
+    if event.is_stale and job is not None:
+        jobs.restart_child(state, job, f"it is outdated: {event.obstacle}")
 
 
 def drop_job(state: State, running: Running, reason: str) -> None:

@@ -24,6 +24,7 @@ sys.path[:] = path
 from comfyui.workers import confinement
 confinement.confine(os.path.join(root, "scratch"))
 import folder_paths
+from comfyui.node_outputs.outputs import pack_files
 from comfyui.workers.child import native_calls, node_watch
 
 if not has_monitoring:
@@ -45,6 +46,7 @@ names = {
     "work": confinement.work_folder(os.path.join(root, "scratch")),
     "imread": make_builtin(b"imread", lambda path: None),
     "imwrite": make_builtin(b"imwrite", lambda path: False),
+    "Translator": make_builtin(b"Translator", lambda folder: None),
     "resize": make_builtin(b"resize", lambda array: array),
 }
 folder_paths.folder_names_and_paths["notes"] = [names["folder"]], set()
@@ -63,6 +65,15 @@ for source in sources:
             except confinement.Denied:
                 pass
     results.append([[*activity.read, *activity.named], activity.denied])
+folder_paths.models_dir = names["models"] = os.path.join(root, "models")
+watch._is_supplied = lambda path: False  # From here on it is a guest.
+for source in guests_sources:
+    watch.used_files = pack_files.UsedFiles([pack], allows_models=True)
+    watch.used_files.list_readable()
+    exec(compile(source, os.path.join(pack, "nodes.py"), "exec"), names)
+    with watch.watching([]) as activity, watch.watching_pack_code():
+        names["run"]()
+    results.append([sorted(watch.used_files.read_fingerprints()), activity.denied])
 print(json.dumps(results))
 """
 
@@ -106,6 +117,14 @@ MONITORED_WRITES = (
     "with concurrent.futures.ThreadPoolExecutor() as pool: pool.submit(lambda: imwrite(folder + '/old.png'))",
 )
 HIDDEN_WRITE = "libc.openat(-100, os.fsencode(folder + '/old.png'), os.O_WRONLY)"  # Only errno reveals it.
+OPUS = ["Models/opus", "Models/opus/config.json", "Models/opus/model.bin", "Models/opus/vocabulary.txt"]
+FOLDER_USES = {  # Each has the names whose fingerprints a guest then reports.
+    "path = models + '/opus'; Translator(path)": OPUS,
+    "os.path.isdir(models + '/opus')": OPUS,
+    "os.path.realpath(models + '/plain')": [],
+    "path = models + '/plain'; resize([1, 2])": [],
+}
+MONITORED_FOLDER_USES = {"Translator(models + '/plain')": ["Models/plain/model.bin"]}
 NAMED_WRITE = "libc.open(os.fsencode(folder + '/old.png'), os.O_WRONLY)"
 
 
@@ -115,6 +134,7 @@ class WithProfiler(unittest.TestCase):
     HAS_MONITORING = False
     READS = READS
     WRITES = WRITES
+    FOLDER_USES = FOLDER_USES
 
     @classmethod
     def setUpClass(cls):
@@ -123,17 +143,21 @@ class WithProfiler(unittest.TestCase):
         cls.folder.mkdir()
         (cls.folder / "old.png").write_bytes(ImageFont.load_default(9).font_bytes)
         shutil.copy(folder_paths.__file__, root)  # The double counts as distorch's own code in its usual place.
+        for name in ("opus/config.json", "opus/model.bin", "opus/vocabulary.txt", "plain/model.bin"):
+            (root / "models" / name).parent.mkdir(parents=True, exist_ok=True)
+            (root / "models" / name).write_bytes(b"1")
         actions = [*cls.READS, *SEARCHES, *cls.WRITES, *HARMLESS, HIDDEN_WRITE, NAMED_WRITE]
         setup = {
             "root": str(root),
             "path": [str(root), *sys.path],
             "has_monitoring": cls.HAS_MONITORING,
             "sources": [f"def run():\n{textwrap.indent(action, ' ')}" for action in actions],
+            "guests_sources": [f"def run():\n {action}" for action in cls.FOLDER_USES],
         }
         command = [sys.executable, "-B", "-c", CHILD]
         child = subprocess.run(command, input=json.dumps(setup), capture_output=True, text=True, check=False)
         assert child.returncode == 0, child.stderr
-        cls.results = dict(zip(actions, json.loads(child.stdout), strict=True))
+        cls.results = dict(zip([*actions, *cls.FOLDER_USES], json.loads(child.stdout), strict=True))
 
     def test_each_look_at_a_file_is_a_read(self):
         for actions, name in ((self.READS, "old.png"), (SEARCHES, "new.png")):
@@ -142,6 +166,11 @@ class WithProfiler(unittest.TestCase):
                     paths, denied = self.results[action]
                     self.assertIn(str(self.folder / name), paths)
                     self.assertEqual(denied, "")
+
+    def test_a_guest_reports_the_files_of_a_folder_that_native_code_may_read(self):
+        for action, names in self.FOLDER_USES.items():
+            with self.subTest(action):
+                self.assertEqual(self.results[action][0], names)
 
     def test_a_native_write_is_denied_and_named(self):
         for action in self.WRITES:
@@ -160,6 +189,7 @@ class WithMonitoring(WithProfiler):
     HAS_MONITORING = True
     READS = READS + MONITORED_READS
     WRITES = WRITES + MONITORED_WRITES
+    FOLDER_USES = FOLDER_USES | MONITORED_FOLDER_USES
 
     def test_a_denial_by_the_system_is_noticed_without_its_path(self):
         self.assertEqual(self.results[HIDDEN_WRITE][1], "tried to access a file through the native function openat")

@@ -491,7 +491,7 @@ class Gate(unittest.TestCase):
         torch.save(content, sent := self.write("face.pt"))
         pathlib.Path(onnx := self.write("pose.onnx")).write_bytes(b"graph")
         sender = conversions.Conversions()
-        for path in (onnx, sent):
+        for path in (onnx, shutil.copy(sent, self.write("face.pkl")), sent):
             name = os.path.basename(path)
             ((digest, data),) = sender.convert([path], of_packs=[path]).values()
             self.assertEqual(data, b"")
@@ -510,7 +510,8 @@ class Gate(unittest.TestCase):
             shutil.copy(path, own)
             self.admit(**job)
             self.assertEqual(folder_paths.get_full_path("bbox", name), str(own))
-        self.assertEqual(torch.load(own, weights_only=False), content)
+            if path != onnx:
+                self.assertEqual(torch.load(own, weights_only=False), content)
         self.assertRaisesRegex(guest.Refused, "pickle", torch.load, sent, weights_only=False)
 
     def test_the_sender_names_a_pickle_that_it_cannot_convert(self):

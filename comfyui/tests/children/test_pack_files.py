@@ -6,9 +6,15 @@
 import pathlib
 import tempfile
 import unittest
+from unittest import mock
 
+import torch
+
+from comfyui.executor import shared_steps
 from comfyui.node_outputs.outputs import pack_files
 from comfyui.node_outputs.outputs.pack_files import Mismatch
+from comfyui.node_outputs.variables import labels, usage
+from comfyui.workers.protocol import payload
 
 
 class TwoPCs(unittest.TestCase):
@@ -69,6 +75,22 @@ class TwoPCs(unittest.TestCase):
         self.assertEqual(self.compare().name, "poses/llm/config.json")
         self.write("llm/adapter.json", None, b"1")
         self.assertEqual(self.compare().name, "poses/llm")
+
+    def test_a_partners_rows_need_equal_files(self):
+        self.enterContext(mock.patch.object(labels, "list_installed_packs", return_value=[str(self.here)]))
+        tracer = mock.Mock(variables=usage.OwnVariables(), code=mock.Mock(describe=dict))
+        sampling = shared_steps.SharedSampling(mock.Mock(), mock.Mock(), tracer, "sampler", mock.Mock())
+        self.write("a.pth", b"1", b"1")
+        self.compare("a.pth")
+        x = torch.ones(1)
+        files = self.used.read_fingerprints()
+        observed = {"variables": usage.make_empty(), "code": {}, "unused_code": [], "files": files}
+        answer = payload.encode({"outputs": [x], "observed": observed}, "rows")
+        sampling._job = mock.Mock(rows=mock.Mock(await_answer=lambda _: answer))
+        self.assertEqual(sampling._receive(x, 1), [x])
+        self.write("a.pth", None, b"22")
+        self.assertRaisesRegex(shared_steps.Unusable, "poses/a.pth, which differs", sampling._receive, x, 1)
+        self.assertTrue(sampling._dispatcher.post.call_args.args[0].is_stale)
 
     def test_settings_are_neither_readable_nor_hashed(self):
         for name in ("config.json", "a.pth", "ckpts/key.txt"):

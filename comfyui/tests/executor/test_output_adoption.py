@@ -33,9 +33,9 @@ RESULT = {
 def make_adoption(conditions, result, is_guest):
     """Returns the adoption of a job whose node "upscale" has ended."""
     job = mock.Mock(is_guest=is_guest, gpu="attic")
-    job.cut.configure_mock(prompt={"upscale": {}}, sent=[])
-    job.plan.configure_mock(samplers=(), loaders={}, missing_files=())
-    job.own_plan.samplers = ()
+    job.cut.configure_mock(prompt={"upscale": {"inputs": {}}}, sent=[])
+    job.plan.configure_mock(samplers=(), loaders={}, missing_files=(), classes={})
+    job.own_plan.configure_mock(samplers=(), missing_loaders=())
     job.item.prompt = {"upscale": {"class_type": "Upscale", "inputs": {}}}
     read = {results.name_conditions("upscale"): conditions}.get
     sent = mock.Mock(read=read, read_result={"upscale": result}.get, is_left_out=lambda _: False)
@@ -65,7 +65,8 @@ class GuestsResult(unittest.TestCase):
 
     def test_its_paths_are_never_read(self):
         with mock.patch.object(file_stamps, "stamp") as stamp:
-            self.assertEqual(self.run_node(files={"chosen/by/the/guest": (1,)}), [["the guest's"]])
+            self.assertEqual(self.run_node(files={"chosen/by/the/guest": (1,)}), [["ComfyUI's"]])
+            self.assertEqual(self.run_node(files={"chosen/by/the/guest": ()}), [["the guest's"]])
         stamp.assert_not_called()
 
     def test_an_old_model_in_comfyui_is_named_and_restarts_no_child(self):
@@ -84,6 +85,17 @@ class GuestsResult(unittest.TestCase):
         self.enterContext(mock.patch.object(model_caches, "has_ram", return_value=False))
         self.assertEqual(self.run_node(variables=used), [["ComfyUI's"]])
         self.assertEqual(self.run_node(variables=used, missing_files=("qwen.safetensors",)), [["the guest's"]])
+
+    def test_with_missing_files_only_a_packs_result_that_comfyui_could_compute_needs_equal_files(self):
+        result = {**RESULT, "files": {"Models/only_there.pth": (1,)}}
+        for is_builtin, loaders, is_adopted in ((True, (), True), (False, ("upscale",), True), (False, (), False)):
+            adoption = make_adoption(CONDITIONS, result, is_guest=True)
+            classes = {"upscale": mock.Mock(is_builtin=is_builtin)}
+            adoption._plan.configure_mock(missing_files=("qwen.safetensors",), classes=classes)
+            adoption._job.own_plan.missing_loaders = loaders
+            with mock.patch.object(adoption, "_compare_conditions"):
+                asyncio.run(adoption.run("upscale", mock.AsyncMock(), object(), {}))
+            self.assertRegex(adoption.reason, "^$" if is_adopted else "only_there.pth, which only attic has")
 
     def test_a_result_that_a_failed_job_has_freed_names_the_failure(self):
         adoption = make_adoption(None, RESULT, is_guest=True)

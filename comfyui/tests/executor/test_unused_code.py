@@ -117,7 +117,7 @@ class Differences(unittest.TestCase):
         sampling = shared_steps.SharedSampling(mock.Mock(), mock.Mock(), tracer, "sampler", mock.Mock())
 
         def receive(*unused):
-            observed = {"variables": usage.make_empty(), "code": {}, "unused_code": list(unused)}
+            observed = {"variables": usage.make_empty(), "code": {}, "unused_code": list(unused), "files": {}}
             answer = payload.encode({"outputs": [x], "observed": observed}, "rows")
             sampling._job = mock.Mock(rows=mock.Mock(await_answer=lambda _: answer))
             return sampling._receive(x, 1)

@@ -436,7 +436,7 @@ class Variables(unittest.TestCase):
         x = torch.ones(1)
         with self.watch.watching(None, ()) as observation:
             self.childs_node.run("")
-        observed = {"variables": observation.usage, "code": {}, "unused_code": []}
+        observed = {"variables": observation.usage, "code": {}, "unused_code": [], "files": {}}
         answer = payload.encode({"outputs": [x], "observed": observed}, "rows")
         tracer = mock.Mock(variables=self.variables, code=mock.Mock(describe=dict))
         sampling = shared_steps.SharedSampling(mock.Mock(), mock.Mock(), tracer, "sampler", mock.Mock())

@@ -4,11 +4,12 @@
 """Scripts for the nodes that each kind of worker gets."""
 
 import dataclasses
+from unittest import mock
 
 from prompts import node, sampler
 from scripted import SWITCH_ON, Script, make_gpu
 
-from comfyui.scheduler import events
+from comfyui.scheduler import events, turn_events
 from comfyui.scheduler.gpus import Household
 from comfyui.scheduler.retries.failures import Failure
 from comfyui.scheduler.retries.proofs import GuestVersion
@@ -95,6 +96,15 @@ class OutputJobs(Script):
         job = self.run_equipped()
         self.report(events.JobEnded(job.id, Failure("prepare", "a job has more than 2 GiB of inputs", "")))
         self.assertEqual(self.await_jobs()[-1].own_plan.guest_inputs, {"depth"})
+
+    def test_a_stale_guest_restarts_after_each_miss(self):
+        self.household = Household((make_gpu("attic"),))
+        job = self.run_queue()[-1]
+        running = mock.Mock(job=job)
+        with mock.patch.object(turn_events.jobs, "restart_child") as restart:
+            for _ in range(2):
+                turn_events.note_missed_call(self.state, running, events.CallMissed("a.pth", True, is_stale=True))
+        self.assertEqual(restart.call_count, 2)
 
     def test_an_unlisted_node_gets_only_a_confined_guest(self):
         self.household = Household((make_gpu("attic"), make_gpu("cellar", confines_guests=True)))

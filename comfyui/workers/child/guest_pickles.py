@@ -36,10 +36,11 @@ class Pickles:
 
     def allow(self, name: str, path: str, digest: str) -> None:
         """Lets the job load a path, if that is a converted file or one of this PC's pickle files."""
-        if not path.lower().endswith(guest.PICKLE_EXTENSIONS):
+        endings = guest.list_extensions(guest.OWN) if digest.startswith(guest.OWN) else guest.PICKLE_EXTENSIONS
+        if not path.lower().endswith(endings):
             return
         version = tuple(map(int, torch.__version__.split(".")[:2]))
-        if not digest.startswith(guest.CONVERTED) and version < MIN_TORCH_VERSION:
+        if not digest.startswith((guest.CONVERTED, guest.OWN)) and version < MIN_TORCH_VERSION:
             raise Refused(f"its PyTorch is too old to load {name} safely. Update PyTorch there")
         self._digests[os.path.realpath(path)] = digest
 

@@ -33,6 +33,7 @@ STATUS_FUNCTION = re.compile(r"l?stat|access|readlink|_path_(is(dir|file|link|ju
 WRITING_NAME = re.compile(r"write|save|export|(?<!de)serialize|dump(?!s)", re.IGNORECASE)
 READING_NAME = re.compile(r"read|load|capture", re.IGNORECASE)
 FILE_NAME = re.compile(r"[^\n\0]{1,1024}\.[A-Za-z]\w{0,11}")
+FOLDER_NAME = re.compile(r"(?=.*[/\\])[^\n\0]{2,1024}")  # A single word is too often no path.
 ARRAY_LIBRARIES = ("numpy", "torch")  # Their operations are too many to inspect, and they raise errors for files.
 MAX_REPEATS = 64  # After so many calls without a new path, a call site is not inspected for the rest of the node.
 TOOL_IDS = (2, 1, 4, 3)  # The first of these ids that is free in sys.monitoring is used.
@@ -54,6 +55,9 @@ class Listener(Protocol):
     def note_status(self, frame: types.FrameType, path: str) -> None: ...
 
     def note_native_read(self, frame: types.FrameType, path: str) -> None: ...
+
+    def note_native_folder(self, frame: types.FrameType, path: str) -> None:
+        """Follows note_native_read if a folder is the first argument of compiled code."""
 
     def note_native_write(self, frame: types.FrameType, path: str) -> None:
         """May raise an error, which prevents the call."""
@@ -185,10 +189,13 @@ class NativeCalls:
     def _note_access(self, frame: types.FrameType, kind: Callee, name: str, path: str, is_argument: bool) -> None:
         """A function whose name tells nothing is taken to create a missing file, and to read an existing one."""
         may_create = is_argument and not READING_NAME.search(name) and not os.path.exists(path)
-        if kind is Callee.NATIVE and (may_create or WRITING_NAME.search(name)):
+        is_folder = os.path.isdir(path)
+        if kind is Callee.NATIVE and (may_create or WRITING_NAME.search(name) and (is_argument or not is_folder)):
             self._listener.note_native_write(frame, os.path.abspath(path))
         else:
             self._listener.note_native_read(frame, os.path.abspath(path))
+            if kind is Callee.NATIVE and is_argument and is_folder:
+                self._listener.note_native_folder(frame, os.path.abspath(path))
 
     def _list_texts(self, frame: types.FrameType) -> list[str]:
         """Returns the texts and paths in a frame's variables and constants, and in the members that it names."""
@@ -292,15 +299,18 @@ def _select(members: dict[Any, Any], names: Collection[str]) -> list[Any]:
 def _is_path_argument(kind: Callee, name: str, text: str) -> bool:
     """Most texts that a function gets are no paths, so its name or the file's existence must suggest one."""
     if kind is not Callee.NATIVE:
-        return _may_be_local_file(text) and os.path.isfile(text)
-    if WRITING_NAME.search(name) or READING_NAME.search(name):
-        return os.path.isabs(text) or FILE_NAME.fullmatch(text) is not None
-    return _may_be_local_file(text)
+        return _may_be_local_file(text) and os.path.exists(text)
+    is_named = os.path.isabs(text) or FILE_NAME.fullmatch(text) is not None
+    return is_named and bool(WRITING_NAME.search(name) or READING_NAME.search(name)) or _may_be_local_file(text)
 
 
 def _may_be_local_file(text: str) -> bool:
-    """A variable may hold any text, and a network path would make Windows contact its host."""
-    if not FILE_NAME.fullmatch(text) or set(text[:2]) <= set("/\\"):
+    """Accepts a folder too. A variable may hold any text, and a network path would make Windows contact its host."""
+    if set(text[:2]) <= set("/\\"):
+        return False
+    if FOLDER_NAME.fullmatch(text) and os.path.isdir(text):
+        return True
+    if not FILE_NAME.fullmatch(text):
         return False
     return os.path.isfile(text) or os.path.isabs(text) and not os.path.exists(text)
 

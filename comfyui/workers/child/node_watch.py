@@ -153,6 +153,10 @@ class NodeWatch:
         if (activity := self._node_activity) and self._is_called_by_pack(frame):
             self._note_file(activity, path, is_of_pack=True)
 
+    def note_native_folder(self, frame: types.FrameType, path: str) -> None:
+        if self.used_files and self._node_activity and self._is_called_by_pack(frame):
+            self.used_files.note_folder(path, is_opened=True)
+
     def note_native_write(self, frame: types.FrameType, path: str) -> None:
         """Raises the confinement's error outside the writable folders, as a write by Python code does."""
         if (activity := self._node_activity) and self._is_called_by_pack(frame) and not path.endswith(SOURCE_ENDINGS):
@@ -250,9 +254,11 @@ class NodeWatch:
             activity.written.add(path)
 
     def _note_file(self, activity: Activity, path: str, is_of_pack: bool) -> None:
-        """A folder counts only by its existence, because resolving a path asks about each of its ancestors."""
+        """Most folders count only by their existence, because resolving a path asks about each of its ancestors."""
         if os.path.isdir(path):
             self._note_read(activity, file_stamps.name_existence(path))
+            if is_of_pack and self.used_files:
+                self.used_files.note_folder(path, is_opened=False)
         elif not path.endswith(SOURCE_ENDINGS):
             if is_of_pack and self._is_unverified(path):
                 self._note_unverified_path(activity, path)

@@ -18,7 +18,7 @@ import nodes
 import torch
 
 from ...cluster.cluster import memory_size
-from ...comfy_internals.host import call_cache, values
+from ...comfy_internals.host import call_cache, file_stamps, values
 from ...comfy_internals.host.call_cache import Call
 from ...node_outputs.calls import first_steps, keys, pack_code, tracking
 from ...node_outputs.calls import results as call_results
@@ -200,7 +200,7 @@ class OutputRecorder:
         if run.activity.denied:
             raise MustStay(f"{run.activity.denied}, which only ComfyUI may do")
         suspected = run.activity.unsupplied or self.watch.unverified
-        if unverified := (suspected if run.has_pack_code else run.activity.unverified) or self._find_unsent_file():
+        if unverified := suspected if run.has_pack_code else run.activity.unverified:
             raise MustStay(f"may depend on {unverified}, which is not one of the job's models")
         executed = run.lines.encode()
         self._send_executed(node, executed)
@@ -220,12 +220,12 @@ class OutputRecorder:
         self._is_seeded |= run.activity.has_seeded
         return returned
 
-    def _find_unsent_file(self) -> str:
-        """Returns a file that a pack has used, if the job has a pack's node and sends rows, which name no files."""
-        if not self._job["serves_rows"] or self.watch.used_files is None:
-            return ""
+    def _read_rows_files(self) -> file_stamps.Stamps:
+        """Returns the fingerprints that a guest sends with its rows. Only a job with a pack's node has any."""
+        if self.watch.used_files is None:
+            return {}
         classes = (nodes.NODE_CLASS_MAPPINGS[value["class_type"]] for value in self._job["prompt"].values())
-        return "" if all(map(tracer.has_only_own_code, classes)) else self.watch.used_files.name_any()
+        return {} if all(map(tracer.has_only_own_code, classes)) else self.watch.used_files.read_fingerprints()
 
     def _begin_adoptable(self, run: _Run, cls: Any) -> None:
         code = self._tracer.code.describe()
@@ -314,8 +314,10 @@ class OutputRecorder:
             with self._direct.running(call.method, traced_options) as check:
                 exchange = functools.partial(self._exchange_rows, job["id"])
                 key = self._keys.compute(call)
+                code = self._tracer.code
+                read_files = self._read_rows_files
                 row_server.serve(
-                    call, key, exchange, check, self._variables, self._tracer.code, self.unused, job["warms_up"]
+                    call, key, exchange, check, self._variables, code, self.unused, read_files, job["warms_up"]
                 )
         calling = self._direct.calling(call.method, traced_options)
         with self.steps.sending(job["id"], run.node) as send_step, calling:
