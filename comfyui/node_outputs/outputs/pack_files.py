@@ -14,6 +14,7 @@ import functools
 import hashlib
 import mmap
 import os
+import sys
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
@@ -136,6 +137,8 @@ class UsedFiles:
 
     def list_readable(self) -> list[str]:
         """Keeps the result for note_folder, because a job's thread may not list all folders."""
+        if not hasattr(sys, "monitoring"):  # Before Python 3.12, nothing shows which of them native code has read.
+            return []
         paths = [path for _, folder in self._roots for path in list_models(folder) if os.access(path, os.R_OK)]
         folders = {folder: os.path.realpath(folder) for folder in set(map(os.path.dirname, paths))}
         self._readable = {os.path.join(folders[os.path.dirname(path)], os.path.basename(path)): path for path in paths}

@@ -40,6 +40,12 @@ class TwoPCs(unittest.TestCase):
         self.write("ckpts/a.pth", None, b"22")
         self.assertEqual(self.compare(), Mismatch("poses/ckpts/a.pth", False, False))
 
+    def test_no_model_is_readable_if_python_hides_the_arguments_of_native_calls(self):
+        self.write("ckpts/a.pth", b"1", b"1")
+        self.assertIn(str(self.there / "ckpts/a.pth"), self.used.list_readable())
+        with mock.patch.object(pack_files, "sys", object()):
+            self.assertEqual(self.used.list_readable(), [])
+
     def test_a_model_that_only_one_pc_has_is_named(self):
         self.write("a.pth", b"1", None)
         self.assertEqual(self.compare("a.pth"), Mismatch("poses/a.pth", False, True))
