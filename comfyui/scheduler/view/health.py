@@ -33,7 +33,7 @@ FIXES = {
     failures.TEST: UPDATE,
     failures.PREPARE: "ComfyUI computes this workflow itself until that is fixed.",
     failures.GPU: f"Close other programs that use that GPU, or update its driver. {REPORT}",
-    failures.PROCESS: f"Check that this PC has free RAM. {REPORT}",
+    failures.PROCESS: f"Check that the GPU's PC has free RAM. {REPORT}",
     failures.STALL: "ComfyUI computes its prompts meanwhile if it can. A process that hangs restarts by itself.",
     failures.CHILD_MEMORY: "Close other programs that use that GPU, or choose a smaller size.",
     failures.NODE: "Change or remove that node to let other GPUs help with this workflow.",
