@@ -1,20 +1,21 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Each way of installing the node pack, up to a queue that a second PC serves. `make test-install` runs it.
+// Each way of installing the node pack or ComfyUI, up to a queue that a second PC serves. `make test-install` runs it.
 // The tests run the commands that the tab shows. All paths have spaces and Chinese characters.
 
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
-import { cpSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
+import { cpSync, mkdirSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
 import { pathToFileURL } from "node:url";
 import { root } from "../page/harness/cluster.mjs";
 import { buildProgram, cloneTree, publishTree, run } from "./clone.mjs";
-import { GPUPC, poll } from "./gpu_pc.mjs";
+import { GPUPC, poll, scripts } from "./gpu_pc.mjs";
 import { python } from "./household.mjs";
-import { installSlowSteps, makeWorkflow, modelFile } from "./steps.mjs";
+import { Internet, provideWheels } from "./internet.mjs";
+import { click, installSlowSteps, makeWorkflow, modelFile, openSetupPage, see } from "./steps.mjs";
 
 const checkout = process.env.COMFYUI_DIR;
 let seed = 0;
@@ -54,8 +55,8 @@ async function readAdvice(pc, pattern) {
   return advice.split("`")[1];
 }
 
-function makeImages(pc, count) {
-  const prompts = Array.from({ length: count }, makeWorkflow);
+function makeImages(pc, count, makePrompt = makeWorkflow) {
+  const prompts = Array.from({ length: count }, makePrompt);
   for (const prompt of prompts) Object.assign(prompt[6].inputs, { seed: ++seed, steps: 4 });
   return pc.awaitFiles(pc.queue(prompts));
 }
@@ -68,14 +69,18 @@ async function pair(den, attic) {
   await attic.click("Allow ComfyUI jobs");
 }
 
+/** Runs a queue, and returns the number of its prompts that attic has sampled. */
+async function countServed(den, count, makePrompt) {
+  const logLength = den.readLog().length;
+  await makeImages(den, count, makePrompt);
+  return den.readLog().slice(logLength).split("this prompt was sampled ahead on attic").length - 1;
+}
+
 /** Runs queues until attic has served a prompt. On a slow machine, a queue can end before attic has the model. */
-async function serveQueue(t, den) {
+async function serveQueue(t, den, makePrompt = makeWorkflow) {
   await poll('"Your PCs are ready"', () => den.readScreen().title === "Your PCs are ready", 600_000);
   den.call("/settings", { "distorch.shareSingleImages": false });
-  const served = await poll("attic to serve a prompt", async () => {
-    await makeImages(den, 6);
-    return den.readLog().match(/this prompt was sampled ahead on attic/g)?.length;
-  });
+  const served = await poll("attic to serve a prompt", () => countServed(den, 6, makePrompt));
   assert.doesNotMatch(den.readLog().split("To see the GUI")[1], /Traceback/);
   assert.doesNotMatch(JSON.stringify(den.readScreen()), /is outdated|was updated|Python package/);
   t.diagnostic(`attic served ${served} of 6 prompts`);
@@ -88,6 +93,23 @@ function createEnvironment(pc) {
   pc.python = join(pc.folder, "venv/bin/python");
   const line = `import site; site.addsitedir(${JSON.stringify(findPackages(python))})\n`;
   writeFileSync(join(findPackages(pc.python), "shared.pth"), line);
+}
+
+/** Installs a node pack as ComfyUI's Manager does, and returns its folder. Its node changes a model's predictions. */
+function installRegistryPack(pc, id, version) {
+  const folder = join(pc.comfyUI, "custom_nodes", id);
+  mkdirSync(folder);
+  cpSync(join(scripts, "damped_model.py"), join(folder, "__init__.py"));
+  writeFileSync(join(folder, "pyproject.toml"), `[project]\nname = "${id}"\nversion = "${version}"\n`);
+  writeFileSync(join(folder, ".tracking"), "__init__.py\npyproject.toml\n");
+  return folder;
+}
+
+function makeDampedWorkflow() {
+  const nodes = makeWorkflow();
+  nodes.damped = { class_type: "DampModel", inputs: { model: nodes[6].inputs.model } };
+  nodes[6].inputs.model = ["damped", 0];
+  return nodes;
 }
 
 test("the archive", async (t) => {
@@ -151,4 +173,43 @@ test("a clone from a git URL, and its update", async (t) => {
   const commit = run(["git", "-C", clone, "rev-parse", "--short=12", "HEAD"]);
   assert.match(run([join(den.home, copy), "version"], { env: den.env }), new RegExp(`\\+${commit}\\n`));
   assert.equal(run(["git", "-C", clone, "status", "--porcelain"]), "", "a changed clone could block the next pull");
+});
+
+test("a PC without ComfyUI gets one with a click, and a node pack with its owner's consent", async (t) => {
+  const [den, attic] = await createPCs(t, "own-comfyui");
+  rmSync(attic.comfyUI, { recursive: true });
+  provideWheels(attic, checkout);
+  const internet = new Internet(attic);
+  den.unpack(pack(den));
+  internet.publishPack(installRegistryPack(den, "damped-model", "1.2.3"), "damped-model", "1.2.3");
+  await Promise.all([den.startComfyUI(checkout), openSetupPage(attic)]);
+  const version = den.call("/system_stats").system.comfyui_version;
+  internet.publishComfyUI(checkout, version);
+  await den.click("Add a PC");
+  await click(attic, "Share this GPU");
+  await den.click("The digits match");
+  await click(attic, "The digits match");
+
+  await see(attic, "consent", `ComfyUI ${version} from https://github.com/Comfy-Org/ComfyUI`);
+  await click(attic, "Install ComfyUI");
+  await see(attic, "failed", `Cannot download ComfyUI ${version}. Check the internet connection`);
+  await makeImages(den, 1);
+  await internet.connect();
+  await click(attic, "Try again");
+  await see(attic, "ready", `Jobs use distorch's own ComfyUI ${version}`);
+  await serveQueue(t, den);
+
+  await click(attic, "Add node packs");
+  await see(attic, "consent", "damped-model from Comfy's Registry, version 1.2.3, digest");
+  await see(attic, "consent", "A node pack can run any code");
+  await see(attic, "consent", /slow_steps\S* has no known origin/);
+  await click(attic, "Not now");
+  await see(attic, "ready", "until you add them");
+  assert.equal(await countServed(den, 3, makeDampedWorkflow), 0);
+  assert.match(JSON.stringify(den.call("/distorch/sidebar").view), /Add node packs/);
+
+  await click(attic, "Add node packs");
+  await click(attic, "Install and allow these packs");
+  await see(attic, "ready", "the node packs that you have added");
+  await serveQueue(t, den, makeDampedWorkflow);
 });

@@ -4,12 +4,12 @@
 // Two PCs from the archive to its removal, with clicks alone. `make test-setup` runs it.
 
 import assert from "node:assert/strict";
-import { execFileSync } from "node:child_process";
 import { cpSync, existsSync, mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
 import { root, until } from "../page/harness/cluster.mjs";
-import { comfyURL, PC, python } from "./household.mjs";
+import { comfyURL, PC } from "./household.mjs";
+import { provideWheels } from "./internet.mjs";
 import { ManagerPipe } from "./manager_pipe.mjs";
 import {
   checkDashboard,
@@ -17,6 +17,7 @@ import {
   compareDigits,
   installSlowSteps,
   modelFile,
+  openSetupPage,
   openTab,
   postClick,
   recordReadmeQueue,
@@ -61,10 +62,6 @@ async function openComfyUI(pc) {
   await pc.startComfyUI(checkout);
   await pc.open(comfyURL);
   await openTab(pc);
-}
-
-async function openSetupPage(pc) {
-  await pc.open(await pc.start([join(root, "bin/distorch"), "setup", "--no-browser"], /http:\/\/127\.\S+(?=\s)/));
 }
 
 function listPackFiles(pc) {
@@ -202,11 +199,7 @@ test("a second ComfyUI on the first PC, and three models of one name", async (t)
 test("a second PC without ComfyUI", async (t) => {
   const pcs = await createHousehold(t, "one-comfyui");
   const [den, attic] = pcs;
-  // The real uv installs wheels that point to the tests' PyTorch, because the PC has no internet.
-  const [wheels, torchPython] = [join(attic.folder, "wheels"), join(root, ".cache/venv/bin/python")];
-  const site = execFileSync(torchPython, ["-c", "import site; print(end=site.getsitepackages()[0])"]).toString();
-  execFileSync(python, [join(root, "tools/python/stand_in_wheels.py"), wheels, site]);
-  Object.assign(attic.env, { UV_OFFLINE: "1", UV_FIND_LINKS: wheels, UV_PYTHON: torchPython });
+  provideWheels(attic, checkout);
   await Promise.all([openComfyUI(den), openSetupPage(attic)]);
 
   await see(attic, "new");

@@ -18,6 +18,10 @@ export async function click(pc, name) {
   await pc.page.getByRole("button", { name, exact: true }).click();
 }
 
+export async function openSetupPage(pc) {
+  await pc.open(await pc.start([join(root, "bin/distorch"), "setup", "--no-browser"], /http:\/\/127\.\S+(?=\s)/));
+}
+
 export async function openTab(pc) {
   pc.clicks++;
   await pc.page.locator(".distorch-tab-button, [data-testid=distorch-tab-button]").click();
