@@ -67,6 +67,18 @@ class Routes(Scene):
         unrouted = self.comfyui.run(make_prompt(), extra_pnginfo=saved)
         self.assertEqual(unrouted.files[0]["extra_pnginfo"], {"workflow": {"extra": {}}})
 
+    def test_an_agents_image_returns_bit_identically_whether_or_not_its_pc_has_a_worker(self):
+        self.rig.write_settings({**WITHOUT_WORKERS, "distorch.route": OTHER_PC})
+        picked = make_prompt()
+        first = self.comfyui.run(picked, extra_pnginfo={"workflow": {"extra": {}}})
+        self.choose("automatic")
+        self.assert_local(self.comfyui.run(make_prompt()))
+        again = self.comfyui.run(picked, extra_pnginfo=first.files[0]["extra_pnginfo"])
+        self.assert_counts(again, 0, STEPS)
+        samplers = list(again.history["distorch"]["samplers"].values())
+        self.assertEqual(samplers, [{"route": "elsewhere", "gpus": [OTHER_PC], "engine": "agent"}])
+        self.assertTrue(again.values.equal(first.values))
+
     def test_a_prompt_that_runs_out_of_memory_restarts_on_the_other_pc(self):
         self.addCleanup(self.comfyui.request, "/distorch/retry", {})
         self.choose("automatic")
