@@ -59,7 +59,9 @@ class QueueAhead(SecondGPU):
         self.comfy.post("/distorch/retry", {})
         self.pc.set_switch(True)
         # Only a queue starts a child for a workflow that the second GPU has run before.
-        self.image(self.queue(self.six()[: 1 if self.children() else 3])[-1])
+        warm_ups = self.six()[: 1 if self.children() else 3]
+        self.warm_up_tags = {g.tag for g in warm_ups}
+        self.image(self.queue(warm_ups)[-1])
         self.wait_until_warm()
         super().setUp()
 
@@ -67,6 +69,10 @@ class QueueAhead(SecondGPU):
         self.assertNotIn(
             "ComfyUI computes the workflow with", self.log(), "cold or held prompts have returned a workflow"
         )
+
+    def read_journal(self):
+        """Omits the prompts of setUp, because the automatic check repeats one of them whenever ComfyUI is idle."""
+        return [line for line in super().read_journal() if line[1] not in self.warm_up_tags]
 
     def count_samplings(self, tag):
         """Returns how many sampling loops of a prompt ComfyUI has run."""
@@ -394,7 +400,8 @@ class QueueAhead(SecondGPU):
         runs, ahead = self.serve(habit)
         self.release()
         self.image(runs[-1])
-        self.assertEqual([self.journal("start", process).count(tag) for process in ("comfyui", "child")], [1, 0])
+        # The automatic check may start that sampler in the child, but never reaches its last step.
+        self.assertEqual((self.count_samplings(tag), self.journal("local", "child").count(tag)), (1, 0))
         self.assertTrue(all(map(self.is_served, ahead)))
         self.assert_like_comfyui(runs)
 
