@@ -19,6 +19,12 @@ function hideAdvancedInputs(node) {
     // This is a getter, because a workflow in the API format sets its values without a hook.
     Object.defineProperty(widget, "advanced", { get: () => widget.value === initial && !isLinked(), set() {} });
   }
+  // Newer frontends decide by a stored visibility, which cannot follow a value, and never read that getter.
+  for (const name of /** @type {const} */ (["isWidgetVisible", "isWidgetRowVisible"])) {
+    const isVisible = node[name];
+    if (isVisible) node[name] = (widget) => (node.showAdvanced || !widget.advanced) && isVisible.call(node, widget);
+  }
+  node.hasAdvancedWidgets = () => advanced.some((widget) => widget.advanced);
   // The canvas would leave a gap for each hidden input.
   node.getLayoutWidgets = () => getLayoutWidgets.call(node).filter((widget) => node.showAdvanced || !widget.advanced);
   const fitHeight = () => node.collapsed || node.setSize([node.size[0], node.computeSize()[1]]);

@@ -31,6 +31,9 @@ export interface GraphNode {
   computeSize(): [number, number];
   setSize(size: [number, number]): void;
   getLayoutWidgets?(): Widget[];
+  isWidgetVisible?(widget: Widget): boolean;
+  isWidgetRowVisible?(widget: Widget): boolean;
+  hasAdvancedWidgets?(): boolean;
   onConfigure?(saved: unknown): void;
   setDirtyCanvas(foreground: boolean, background: boolean): void;
 }
