@@ -7,6 +7,7 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { runScript } from "./gpu_household.mjs";
+import { poll } from "./gpu_pc.mjs";
 
 const setback = /^.*distorch: .*(sampled again|itself, because|on ComfyUI's own model|failed).*$/m;
 const progressBar = "100%|"; // A sampler prints this to the log.
@@ -31,7 +32,7 @@ export async function checkWarmQueue(household, template) {
   return results;
 }
 
-/** Returns by how many levels of 8 bits a file differs from ComfyUI's own. That must be far less than another seed's. */
+/** Returns by how many levels of 8 bits a file differs from ComfyUI's. That must be far less than another seed's. */
 export function measureRounding(own, file, otherSeed) {
   const [rounding, scale] = JSON.parse(runScript("compare.py", own, file, otherSeed));
   assert.ok(scale > 1, `another seed changes the result by only ${scale} levels`);
@@ -39,22 +40,30 @@ export function measureRounding(own, file, otherSeed) {
   return rounding;
 }
 
-/** Repeats a served prompt in ComfyUI alone, and describes the difference in levels of 8 bits. */
-export async function compareWithComfyUI(household, results) {
+/**
+ * Turns the other GPUs off, and requires ComfyUI alone to repeat a served prompt with equal pixels. The caller turns
+ * them on again. The worker must have sampled the template before that prompt.
+ */
+export async function checkServedPixels(household, template, served) {
   const { den } = household;
-  const served = results.findLast((result) => result.isServed);
-  const computed = results.findLast((result) => !result.isServed);
   await den.setGPU("token_microseconds=0"); // The next warm-up restores the waits.
   den.call("/settings", { "distorch.useOtherPCs": false });
-  try {
-    den.call("/free", { free_memory: true }); // ComfyUI's cache would return the served result.
-    const { results: repeated, log } = await household.runQueue([served.prompt]);
-    const [alone] = repeated;
-    assert.ok(!alone.isServed && log.includes(progressBar), "ComfyUI has not sampled the prompt itself");
-    return `${measureRounding(alone.file, served.file, computed.file).toFixed(2)} levels from ComfyUI's result`;
-  } finally {
-    den.call("/settings", { "distorch.useOtherPCs": true });
-  }
+  await clearCache(den); // It would return the served result.
+  // ComfyUI computes the sigmas of a model's first sampling on the CPU, and later ones on the GPU, which rounds exp
+  // differently. So ComfyUI must have loaded the models too.
+  await household.runQueue(household.makePrompts(template, 1, 2));
+  const { results, log } = await household.runQueue([served.prompt]);
+  const [alone] = results;
+  assert.ok(!alone.isServed && log.includes(progressBar), "ComfyUI has not sampled the prompt itself");
+  const [levels] = JSON.parse(runScript("compare.py", alone.file, served.file));
+  assert.equal(levels, 0, `${served.file} differs from ${alone.file} by ${levels} levels`);
+}
+
+/** Clears ComfyUI's cache, which also drops its models. ComfyUI postpones that while a prompt is queued. */
+function clearCache(pc) {
+  const logLength = pc.readLog().length;
+  pc.call("/free", { free_memory: true });
+  return poll("ComfyUI to clear its cache", () => pc.readLog().includes("Using RAM pressure cache", logLength));
 }
 
 /** Returns the sentences with which a state of the tab reports trouble. */

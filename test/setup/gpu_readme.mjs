@@ -6,8 +6,8 @@
 import assert from "node:assert/strict";
 import { join } from "node:path";
 import { buildProgram, cloneTree, publishTree } from "./clone.mjs";
-import { countServed, measureRounding } from "./gpu_checks.mjs";
-import { Household, runScript } from "./gpu_household.mjs";
+import { checkServedPixels, countServed, measureRounding } from "./gpu_checks.mjs";
+import { Household } from "./gpu_household.mjs";
 import { poll } from "./gpu_pc.mjs";
 import { runImage } from "./gpu_routes.mjs";
 
@@ -52,11 +52,8 @@ async function makeImages(household) {
   assert.deepEqual(household.readTab().lookahead.failures, []);
 
   const served = results.findLast((result) => result.isServed);
-  await den.setGPU("token_microseconds=0");
-  den.call("/settings", { "distorch.useOtherPCs": false });
-  den.call("/free", { free_memory: true });
-  const [ownQueued, ownSingle] = await den.awaitFiles(den.queue([served.prompt, single]));
-  assert.deepEqual(JSON.parse(runScript("compare.py", ownQueued, served.file)), [0]);
+  await checkServedPixels(household, template, served);
+  const [ownSingle] = await den.awaitFiles(den.queue([single]));
   const levels = measureRounding(ownSingle, shared.file, served.file).toFixed(2);
   const queue = `${helper} served ${countServed(results)} of 8 with ComfyUI's own pixels; ${headline}`;
   return `${queue}; a shared image differs by ${levels} levels`;

@@ -5,7 +5,7 @@
 // Household.runQueue also checks in every scene that ComfyUI makes each image, and that den is never paused.
 
 import assert from "node:assert/strict";
-import { checkReport, checkWarmQueue, compareWithComfyUI, countServed, listTrouble } from "./gpu_checks.mjs";
+import { checkReport, checkServedPixels, checkWarmQueue, countServed, listTrouble } from "./gpu_checks.mjs";
 import { declined, guest } from "./gpu_direct.mjs";
 import { poll } from "./gpu_pc.mjs";
 import { readmeOnePC, readmeTwoPCs } from "./gpu_readme.mjs";
@@ -23,7 +23,13 @@ async function runTemplate(household, template) {
   await household.warmUp(template);
   const results = await checkWarmQueue(household, template);
   assert.equal(household.den.findGPUProcess("worker"), undefined, "den's agent has opened the GPU for a queue");
-  return `attic served ${countServed(results)} of 8, ${await compareWithComfyUI(household, results)}`;
+  const served = results.findLast((result) => result.isServed);
+  try {
+    await checkServedPixels(household, template, served);
+  } finally {
+    household.den.call("/settings", { "distorch.useOtherPCs": true });
+  }
+  return `attic served ${countServed(results)} of 8 with ComfyUI's own pixels`;
 }
 
 /**
