@@ -514,6 +514,15 @@ class Gate(unittest.TestCase):
                 self.assertEqual(torch.load(own, weights_only=False), content)
         self.assertRaisesRegex(guest.Refused, "pickle", torch.load, sent, weights_only=False)
 
+    def test_the_digest_of_an_onnx_file_follows_its_external_weights(self):
+        pathlib.Path(path := self.write("pose.onnx")).write_bytes(b"location pose.onnx.data")
+        convert = conversions.Conversions().convert
+        digests = set()
+        for weights in (b"old", b"newer"):
+            pathlib.Path(f"{path}.data").write_bytes(weights)
+            digests.add(convert([path], digests, [path])[path].digest)
+        self.assertEqual(len(digests), 2)
+
     def test_the_sender_names_a_pickle_that_it_cannot_convert(self):
         torch.save({"a": pathlib.PurePosixPath()}, path := self.write("objects.pt"))
         convert = conversions.Conversions().convert

@@ -54,7 +54,9 @@ class Conversions:
         }
         _check_sizes([each[0] for each in versions if each not in kept and _is_read(each[0], each[0] in of_packs)])
         results = {each: kept.get(each) or _convert(each[0], each[0] in of_packs) for each in versions}
-        digests = {**digests, **{each: converted.digest for each, converted in results.items()}}
+        # An ONNX file's stamp does not cover its external weights. pack_files caches the hash of each such file.
+        reusable = (each for each in results if not each[0].lower().endswith(guest.LOCAL_EXTENSIONS))
+        digests = {**digests, **{each: results[each].digest for each in reusable}}
         self._digests = dict(list(digests.items())[-guest.MAX_FILES :])
         return {path: converted for (path, _), converted in results.items()}
 
