@@ -134,12 +134,14 @@ class Hooks:
                 named = self._loaded.record(turn.running.item.prompt.get(source) if turn else None, input_data_all, obj)
                 if named and followed is not None and not (turn and turn.is_evaluating):
                     followed.sources.add(followed.list_owners(unique_id), named)
+            running_node = self.dispatcher.effects.preparer.torch_settings.running_node()
             if followed is None or turn is None or turn.is_evaluating:
-                return await call(obj, input_data_all)
+                with running_node:
+                    return await call(obj, input_data_all)
             supplied = list(map(offers.to_reference, turn.running.item.plan.missing_files))
             self._refuse_omission(type(obj), input_data_all, supplied)  # A job may have omitted any other file.
             cache = followed.call.executor.caches.outputs
-            with self._observer.observing(turn.running, cache, unique_id, input_data_all):
+            with running_node, self._observer.observing(turn.running, cache, unique_id, input_data_all):
                 result = await turn.run_node(unique_id, call, obj, input_data_all)
             with logging_errors():
                 prompt_record.show_sampling(self.dispatcher, turn.running, unique_id, turn.way.fallback_reason)

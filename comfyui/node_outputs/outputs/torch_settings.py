@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable, Mapping
+import threading
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import torch
@@ -56,6 +57,34 @@ def write(wanted: Mapping[str, Any]) -> None:
             if wanted.get(name) == str(choice) != _read_text(setting):
                 with contextlib.suppress(AttributeError):
                     setting.write(choice)
+
+
+class BetweenNodes:
+    """Hides the values that a node sets only while it runs, as some loaders do with the default dtype."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._running_nodes = 0  # Those of several prompts may overlap.
+        self._snapshot: dict[str, str] = {}  # From the latest start or end of a node.
+
+    def read(self) -> dict[str, str]:
+        """Returns the present values, or the snapshot while a node runs. Any thread may call it."""
+        with self._lock:
+            return self._snapshot if self._running_nodes else read()
+
+    @contextlib.contextmanager
+    def running_node(self) -> Iterator[None]:
+        """Surrounds a node, on ComfyUI's execution thread."""
+        self._take_snapshot(1)
+        try:
+            yield
+        finally:
+            self._take_snapshot(-1)
+
+    def _take_snapshot(self, added_nodes: int) -> None:
+        with self._lock:
+            self._snapshot = read()
+            self._running_nodes += added_nodes
 
 
 def has_fp16_accumulation() -> bool:

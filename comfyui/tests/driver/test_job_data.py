@@ -15,6 +15,7 @@ from comfyui.cluster.endpoint import state as endpoint_state
 from comfyui.errors import ClusterError
 from comfyui.executor.driver import copies
 from comfyui.executor.driver.effects import Effects
+from comfyui.node_outputs.outputs import torch_settings
 from comfyui.scheduler import actions, events
 from comfyui.scheduler.gpus import Household
 from comfyui.scheduler.queued import Queued
@@ -60,6 +61,17 @@ class Prepared(Script):
         self.assertEqual((self.list_started(), request["original"]), (["1"], self.prompt(1)))
         self.assertEqual(request["prompt"], {name: value for name, value in self.prompt(1).items() if name != "save"})
         self.assertEqual(request["final"], ["decode"])
+
+    def test_job_lacks_a_setting_that_a_running_node_has_changed(self):
+        initial = torch_settings.read()
+        self.addCleanup(torch_settings.write, initial)
+        between_nodes = self.effects.preparer.torch_settings
+        with between_nodes.running_node():
+            torch_settings.write({"default_dtype": "torch.float64"})
+            self.warm_up()
+            self.start(self.prompts(2))
+        self.assertEqual(self.requests[-1]["torch_settings"], initial)
+        self.assertEqual(between_nodes.read()["default_dtype"], "torch.float64")  # The node has left it.
 
     def test_job_that_cannot_be_prepared_names_the_error(self):
         self.enterContext(mock.patch.object(requests, "make_request", side_effect=OSError("no such file")))

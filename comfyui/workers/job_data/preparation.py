@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 
 import folder_paths
 
+from ...node_outputs.outputs import torch_settings
 from ...node_outputs.outputs.replaced_code import ReplacedCode
 from ...prompts import graph
 from ...prompts.sockets import WEIGHT_TYPES
@@ -66,6 +67,7 @@ class Preparer:
 
     def __init__(self, checks: Checks, read_gpus: Callable[[], Sequence[GPU]]) -> None:
         self.sole_copies = SoleCopies()
+        self.torch_settings = torch_settings.BetweenNodes()
         self._checks = checks
         self._read_gpus = read_gpus
         self._epoch = 0
@@ -94,6 +96,7 @@ class Preparer:
                 request["epoch"] = str(action.epoch)
             else:
                 request = self._prepare_workflow(action, data)
+            request["torch_settings"] = self.torch_settings.read()
             request["replaced_code"] = list(self._code.describe())
             data.request = request
             return events.JobPrepared(job.id)

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ...node_outputs.outputs import torch_settings
 from ...prompts import graph, plan
 from ...prompts.graph import Prompt
 from ...scheduler.queued import Outputs
@@ -23,7 +22,7 @@ Payloads = dict[str, bytes]  # By the digests of their content.
 
 
 def make_bare_request(job: Job, prompt: Prompt, targets: list[str]) -> JobRequest:
-    """Returns a request that only runs some nodes. The sender sets its epoch, inputs, limits and replaced code."""
+    """Returns a request that only runs some nodes. The sender sets its epoch, inputs, limits, settings and code."""
     item = job.item
     # The copies matter, because ComfyUI's execution thread may add keys to the nodes meanwhile.
     original = {node: value.copy() for node, value in (item.prompt or prompt).items()}
@@ -51,7 +50,7 @@ def make_bare_request(job: Job, prompt: Prompt, targets: list[str]) -> JobReques
         "exported": {},
         "skipped_loaders": [],
         "gpu_model": "",
-        "torch_settings": torch_settings.read(),
+        "torch_settings": {},
         "replaced_code": [],
         "returned": {job.returned[0]: [job.returned[1]]} if job.returned else {},
         "direct_children": 0,

@@ -85,7 +85,7 @@ class JobRequest(TypedDict):
     exported: dict[str, list[int]]  # If adoptable is set: the nodes and sockets that nodes outside the job receive.
     skipped_loaders: list[str]  # Those among adoptable that ComfyUI must not run. See job_data/sole_copies.py.
     gpu_model: str  # That of ComfyUI's GPU, if adoptable is set. See memory.identify_gpu_model.
-    torch_settings: dict[str, str]  # Those of ComfyUI's process. They apply if adoptable is set.
+    torch_settings: dict[str, str]  # Those of ComfyUI's process between nodes. They apply if adoptable is set.
     replaced_code: list[str]  # The functions that packs have replaced in ComfyUI's process. See UnusedCode.
     returned: dict[str, list[int]]  # The nodes and sockets whose outputs it sends at its end. See name_outputs.
     direct_children: int  # So many share ComfyUI's limit for pinned RAM with it.
