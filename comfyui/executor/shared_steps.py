@@ -270,7 +270,10 @@ class SharedSampling:
         for label, cause in replaced_code.explain_differences(self._tracer.code.describe(), observed["code"]).items():
             is_unused = replaced_code.is_function(label) and label in observed["unused_code"]
             if not is_unused and label not in surroundings.CALLERS:  # The key covers the arguments that those pass on.
-                raise Unusable(Reason.OTHER_SAMPLING(difference=f"used {cause}"))
+                obstacle = Reason.OTHER_SAMPLING(difference=f"used {cause}")
+                if replaced_code.is_function(label):  # Only an earlier job may have used it.
+                    self._dispatcher.post(events.SharingEnded(self.partner, obstacle, is_stale=True))
+                raise Unusable(obstacle)
         if found := pack_files.find_mismatch(observed["files"], labels.list_installed_packs()):
             obstacle = Reason.OTHER_SAMPLING(difference=f"looked for {found.describe(self.partner.gpu)}")
             self._dispatcher.post(events.SharingEnded(self.partner, obstacle, is_stale=True))

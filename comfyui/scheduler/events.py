@@ -454,7 +454,7 @@ class SharingEnded(Event):
     partner: Partner
     obstacle: str = ""  # A clause, if it could not use that partner to its end.
     has_other_model: bool = False  # The child's sampling had another key.
-    is_stale: bool = False  # A guest's pack has used a differing file, which only a new guest forgets.
+    is_stale: bool = False  # The worker has used a differing file or function, which only a new worker forgets.
 
 
 @dataclass(frozen=True)

@@ -124,3 +124,4 @@ class Differences(unittest.TestCase):
 
         self.assertEqual(receive("comfy.sd.load_lora_for_models"), [x])
         self.assertRaisesRegex(shared_steps.Unusable, "the node pack Loras", receive)
+        self.assertTrue(sampling._dispatcher.post.call_args.args[0].is_stale)
