@@ -81,6 +81,11 @@ def is_function(label: str) -> bool:
     return " " not in label
 
 
+def list_digests(code: Mapping[str, str]) -> dict[str, str]:
+    """Returns the digest of each function in a result of describe, without its pack's name."""
+    return {label: value.partition(" ")[0] for label, value in code.items() if is_function(label)}
+
+
 def explain_differences(own: Mapping[str, str], other: Mapping[str, str]) -> dict[str, str]:
     """Compares ComfyUI's result of describe with a worker's. Returns a phrase for each label that differs, in order."""
     causes = {}

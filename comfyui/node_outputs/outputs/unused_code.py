@@ -38,12 +38,12 @@ class UnusedCode:
         self._is_complete = True  # No node has run without being observed.
 
     def begin_job(self, watched: Iterable[str]) -> None:
-        """watched has the labels of ReplacedCode.describe in both processes."""
+        """watched has the labels that differ between the processes. One that differs only later counts as used."""
         self._watched = {label: [] for label in watched if replaced_code.is_function(label)}
 
     @contextlib.contextmanager
     def recording(self) -> Iterator[None]:
-        """Surrounds a node. It observes nothing if no pack has replaced a function, to save time before Python 3.12."""
+        """Surrounds a node. It observes nothing if no function differs, to save time before Python 3.12."""
         for label, values in self._watched.items():
             values += [value for value in [_find_value(label)] if all(value is not known for known in values)]
         self._is_complete &= bool(self._watched)

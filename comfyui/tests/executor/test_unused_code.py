@@ -3,6 +3,7 @@
 
 """Which of the functions that only one process has replaced allow a worker's result."""
 
+import collections
 import functools
 import pathlib
 import sys
@@ -18,6 +19,7 @@ from comfyui.executor import shared_steps
 from comfyui.node_outputs.outputs import replaced_code
 from comfyui.node_outputs.outputs.unused_code import UnusedCode
 from comfyui.node_outputs.variables import tracing, usage
+from comfyui.workers.child.worker import Worker
 from comfyui.workers.protocol import payload
 
 SOURCE = """
@@ -109,6 +111,18 @@ class Differences(unittest.TestCase):
             (cause,) = replaced_code.explain_differences(first, second).values()
             self.assertIn(f"comfy.samplers.calc_cond_batch, which the node pack Tiles has replaced {place}", cause)
         self.assertFalse(replaced_code.explain_differences(own, self.describe("tiles", b"def hook():\r\n return 1")))
+
+    def test_a_worker_traces_its_nodes_only_if_a_function_differs(self):
+        own = self.describe("Tiles", b"def hook():\n return 1")
+        other = self.describe("Tiles", b"def hook():\n return 2")
+        job = collections.defaultdict(str, replaced_code=replaced_code.list_digests(own))
+        for code, watched in ((own, []), (other, ["comfy.samplers.calc_cond_batch"])):
+            worker = mock.Mock()
+            worker._code.describe.return_value = code
+            unused = worker._recorder.unused = UnusedCode()
+            Worker._serve_job(worker, job, {})
+            with mock.patch.object(tracing, "reporting") as reporting, unused.recording():
+                self.assertEqual((reporting.called, unused.list_unused()), (bool(watched), watched))
 
     def test_a_partners_rows_are_refused_if_it_has_used_such_a_function(self):
         x = torch.ones(1)

@@ -28,7 +28,7 @@ from ...comfy_internals.host import file_stamps, running_prompt, values
 from ...node_outputs import user_prompt
 from ...node_outputs.calls import interception
 from ...node_outputs.must_stay import MustStay
-from ...node_outputs.outputs import pack_files
+from ...node_outputs.outputs import pack_files, replaced_code
 from ...node_outputs.outputs.tracer import Tracer
 from ...node_outputs.variables.watch import VariableWatch
 from ...prompts import graph, plan
@@ -241,7 +241,7 @@ class Worker:
         has_stale_models = recorder is not None and recorder.models.begin_job(job["original"], job["prompt"])
         if job["epoch"] != self._epoch or has_stale_models or self._settings.is_cache_stale(job):
             self._unload()
-        self._recorder.unused.begin_job([*job["replaced_code"], *self._code.describe()])
+        self._recorder.unused.begin_job(replaced_code.explain_differences(job["replaced_code"], self._code.describe()))
         self._kernel_check.begin_job(job["id"], job["checked_code"])
         self._pinned_limit.share(job["direct_children"])
         self._copy_limit.set_growth(job["copy_growth_bytes"])

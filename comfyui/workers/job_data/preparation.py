@@ -12,8 +12,7 @@ from collections.abc import Callable, Sequence
 
 import folder_paths
 
-from ...node_outputs.outputs import torch_settings
-from ...node_outputs.outputs.replaced_code import ReplacedCode
+from ...node_outputs.outputs import replaced_code, torch_settings
 from ...prompts import graph
 from ...prompts.sockets import WEIGHT_TYPES
 from ...scheduler import events
@@ -71,7 +70,7 @@ class Preparer:
         self._checks = checks
         self._read_gpus = read_gpus
         self._epoch = 0
-        self._code = ReplacedCode()
+        self._code = replaced_code.ReplacedCode()
         self._parts = RecentParts()
         self._payloads = payload.Cache()
 
@@ -97,7 +96,7 @@ class Preparer:
             else:
                 request = self._prepare_workflow(action, data)
             request["torch_settings"] = self.torch_settings.read()
-            request["replaced_code"] = list(self._code.describe())
+            request["replaced_code"] = replaced_code.list_digests(self._code.describe())
             data.request = request
             return events.JobPrepared(job.id)
         except Exception as error:  # A check reads the code of other packs, and the job's child must not stay reserved.

@@ -51,7 +51,7 @@ def make_bare_request(job: Job, prompt: Prompt, targets: list[str]) -> JobReques
         "skipped_loaders": [],
         "gpu_model": "",
         "torch_settings": {},
-        "replaced_code": [],
+        "replaced_code": {},
         "returned": {job.returned[0]: [job.returned[1]]} if job.returned else {},
         "direct_children": 0,
         "copy_growth_bytes": None,

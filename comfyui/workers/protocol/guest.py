@@ -120,7 +120,9 @@ def check_job(job: dict[str, Any], classes: Container[str]) -> None:
     for field in ("serves_rows", "warms_up", "tries_steps"):
         _read(job, field, bool)
     _read(job, "torch_settings", dict)
-    _read_names(job, "replaced_code", MAX_REPLACED_FUNCTIONS)
+    replaced = _read(job, "replaced_code", dict)
+    for texts in (replaced.keys(), replaced.values()):
+        _check_names(list(texts), "replaced_code", MAX_REPLACED_FUNCTIONS)
     for digest in (*_read_names(job, "inputs", MAX_INPUTS), *_read(job, "source_files", dict).values()):
         _check_digest(digest)
     fields = ("targets", "sampled", "final", "skipped_loaders")
@@ -247,7 +249,10 @@ def _read(message: dict[str, Any], field: str, kind: type) -> Any:
 
 
 def _read_names(message: dict[str, Any], field: str, max_count: int) -> list[str]:
-    names: list[Any] = _read(message, field, list)
+    return _check_names(_read(message, field, list), field, max_count)
+
+
+def _check_names(names: list[Any], field: str, max_count: int) -> list[str]:
     if len(names) > max_count or not all(type(name) is str and len(name) <= MAX_NAME_CHARACTERS for name in names):
         raise Refused(f"the field {field} is too long or malformed")
     return names

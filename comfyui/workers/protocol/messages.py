@@ -86,7 +86,7 @@ class JobRequest(TypedDict):
     skipped_loaders: list[str]  # Those among adoptable that ComfyUI must not run. See job_data/sole_copies.py.
     gpu_model: str  # That of ComfyUI's GPU, if adoptable is set. See memory.identify_gpu_model.
     torch_settings: dict[str, str]  # Those of ComfyUI's process between nodes. They apply if adoptable is set.
-    replaced_code: list[str]  # The functions that packs have replaced in ComfyUI's process. See UnusedCode.
+    replaced_code: dict[str, str]  # The digests of the functions that packs have replaced in ComfyUI. See UnusedCode.
     returned: dict[str, list[int]]  # The nodes and sockets whose outputs it sends at its end. See name_outputs.
     direct_children: int  # So many share ComfyUI's limit for pinned RAM with it.
     copy_growth_bytes: int | None  # See workers/job_data/weight_copies.py.
@@ -133,7 +133,7 @@ class GuestJob(TypedDict):
     exported: dict[str, list[int]]
     skipped_loaders: list[str]
     torch_settings: dict[str, str]
-    replaced_code: list[str]
+    replaced_code: dict[str, str]
     files: dict[str, GuestFile]  # By the names in its nodes.
     embeddings: dict[str, GuestFile]  # By the names in its texts.
     defaults: dict[str, dict[str, Any]]  # By node: the sender's values of the inputs that it omits.
