@@ -149,7 +149,9 @@ def _reduce_equipped_job(state: State, job: Job, reason: str, stage: str) -> boo
         return True
     if job.plan.find_job(WorkerKind.CONSENTING) in (None, planned):
         return False
-    state.backoffs.count(backoffs.identify_equipped(job.plan, job.gpu), reason)
+    scope = backoffs.identify_equipped(job.plan, job.gpu)
+    if not state.backoffs.is_suspended(scope):  # One cause may end several jobs.
+        state.backoffs.count(scope, reason)
     state.notes.report(Reason.GUEST_LEAVES_PACKS(gpu=job.gpu, cause=reason))
     return True
 

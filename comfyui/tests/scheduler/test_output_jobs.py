@@ -11,6 +11,7 @@ from scripted import SWITCH_ON, Script, make_gpu
 
 from comfyui.scheduler import events, turn_events
 from comfyui.scheduler.gpus import Household
+from comfyui.scheduler.retries import backoffs
 from comfyui.scheduler.retries.failures import Failure
 from comfyui.scheduler.retries.proofs import GuestVersion
 from scheduler.test_direct_only import NAME, SECOND
@@ -96,6 +97,14 @@ class OutputJobs(Script):
         job = self.run_equipped()
         self.report(events.JobEnded(job.id, Failure("prepare", "a job has more than 2 GiB of inputs", "")))
         self.assertEqual(self.await_jobs()[-1].own_plan.guest_inputs, {"depth"})
+
+    def test_one_miss_of_several_equipped_jobs_starts_only_the_first_backoff(self):
+        job = self.run_equipped()
+        last = next(item for item in self.state.items if item.plan.key != job.plan.key)
+        self.state.jobs[last.plan.key] = dataclasses.replace(job, item=last)
+        self.assertEqual(len(self.state.jobs), 2)
+        turn_events.jobs.distrust_guest(self.state, job, "another key")
+        self.assertEqual(self.state.backoffs.wait_seconds(backoffs.identify_equipped(job.plan, "attic")), backoffs.HOUR)
 
     def test_a_stale_guest_restarts_after_each_miss(self):
         self.household = Household((make_gpu("attic"),))
