@@ -38,7 +38,7 @@ class UnusedCode:
         self._is_complete = True  # No node has run without being observed.
 
     def begin_job(self, watched: Iterable[str]) -> None:
-        """watched has the labels that differ between the processes. One that differs only later counts as used."""
+        """watched has the labels of both processes, or none if their functions are equal. Any other counts as used."""
         self._watched = {label: [] for label in watched if replaced_code.is_function(label)}
 
     @contextlib.contextmanager

@@ -241,7 +241,8 @@ class Worker:
         has_stale_models = recorder is not None and recorder.models.begin_job(job["original"], job["prompt"])
         if job["epoch"] != self._epoch or has_stale_models or self._settings.is_cache_stale(job):
             self._unload()
-        self._recorder.unused.begin_job(replaced_code.explain_differences(job["replaced_code"], self._code.describe()))
+        digests = replaced_code.list_digests(self._code.describe())
+        self._recorder.unused.begin_job([] if digests == job["replaced_code"] else [*job["replaced_code"], *digests])
         self._kernel_check.begin_job(job["id"], job["checked_code"])
         self._pinned_limit.share(job["direct_children"])
         self._copy_limit.set_growth(job["copy_growth_bytes"])
