@@ -221,11 +221,8 @@ class OutputRecorder:
         return returned
 
     def _read_rows_files(self) -> file_stamps.Stamps:
-        """Returns the fingerprints that a guest sends with its rows. Only a job with a pack's node has any."""
-        if self.watch.used_files is None:
-            return {}
-        classes = (nodes.NODE_CLASS_MAPPINGS[value["class_type"]] for value in self._job["prompt"].values())
-        return {} if all(map(tracer.has_only_own_code, classes)) else self.watch.used_files.read_fingerprints()
+        """Returns a guest's fingerprints. Even ComfyUI's own nodes may read a pack's file, in a replaced function."""
+        return {} if self.watch.used_files is None else self.watch.used_files.read_fingerprints()
 
     def _begin_adoptable(self, run: _Run, cls: Any) -> None:
         code = self._tracer.code.describe()
