@@ -59,6 +59,18 @@ class GuestsResult(unittest.TestCase):
         with self.assertLogs("distorch", "ERROR"):
             self.assertEqual(self.run_node(shown={"images": [entry]}), [["ComfyUI's"]])
 
+    def test_comfyui_runs_a_node_if_only_one_process_has_changed_its_model(self):
+        same = {"key": [], "forwarded": {}, "code": {}}
+        changed = {"Tiling": "digest"}
+        for own, of_guest in ((changed, {}), ({}, changed)):
+            with self.subTest(own=own), mock.patch.object(results, "read_conditions") as read_conditions:
+                read_conditions.return_value = {**same, "changes": own}
+                adoption = make_adoption({**same, "changes": of_guest}, RESULT, is_guest=True)
+                adoption._tracer.code.describe.return_value = {}
+                call = mock.AsyncMock(return_value=([["ComfyUI's"]], {}, False, False))
+                self.assertEqual(asyncio.run(adoption.run("upscale", call, object(), {}))[0], [["ComfyUI's"]])
+                self.assertIn("Tiling, which has changed a loaded model", adoption.reason)
+
     def test_a_guest_with_another_kind_of_device_is_adopted(self):
         states = {results.COUNTERPART: (b"its own state", 7)}
         self.assertEqual(self.run_node(generators_before=states, generators_after=states), [["the guest's"]])

@@ -45,6 +45,15 @@ def add_refused_upscaler(nodes, name, last):
     nodes[name] = sampler(latent_image=[last, 0])
 
 
+def add_detailer_with_shared_vaes(nodes, name, last):
+    """Each detailer shares a VAE with the one before it, and ComfyUI saves the VAE of the last one."""
+    vae = [f"{name} vae", 0]
+    earlier = f"{last} vae"
+    nodes[vae[0]] = node("VAELoader", vae_name=f"{name}.safetensors")
+    nodes[name] = node("OtherDetailer", image=[last, 0], vae=vae, other=[earlier, 0] if earlier in nodes else vae)
+    nodes["save"]["inputs"]["vae"] = vae
+
+
 def count_calls(add_link, length, mode):
     nodes, last = prompts.unchanged() if mode is Mode.OTHER_PCS else prompts.prompt(), "sampler"
     for index in range(1, length):
@@ -75,3 +84,9 @@ class Chains(unittest.TestCase):
                     self.assertEqual(len(plan.samplers), LONG)
                     self.assertEqual(plan.can_move, mode is Mode.OTHER_PCS, plan.refusal)
                     self.assertLess(many / few, MAX_GROWTH)
+
+    def test_nodes_that_share_models_through_each_other_leave_the_job_in_linear_time(self):
+        few, _ = count_calls(add_detailer_with_shared_vaes, SHORT, Mode.OTHER_PCS)
+        many, plan = count_calls(add_detailer_with_shared_vaes, 4 * SHORT, Mode.OTHER_PCS)
+        self.assertEqual(set(plan.find_job().targets), {"text", "sampler"})
+        self.assertLess(many / few, 1.1 * 4)
