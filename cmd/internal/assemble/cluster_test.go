@@ -46,8 +46,8 @@ func start(t testing.TB, what string, run func(ctx context.Context, ready func(s
 	case p.address = <-ready:
 	case err := <-p.done:
 		t.Fatalf("%s ended at its start: %v", what, err)
-	case <-time.After(60 * time.Second):
-		t.Fatalf("%s was not ready in a minute", what)
+	case <-time.After(5 * time.Minute): // An agent with PyTorch starts several workers in real time, on a busy machine.
+		t.Fatalf("%s was not ready in five minutes", what)
 	}
 	t.Cleanup(func() { p.stop() })
 	return p
