@@ -130,6 +130,7 @@ class Faults(unittest.TestCase):
         world = scenes.make_world("guest", 1.0)
         run(world, "first", [MODEL] * 6)
         world.post(events.GuestVersionRead(scenes.OTHER_GPU, None))
+        world.post(events.GuestClassesRead(scenes.OTHER_GPU, {"OtherDetailer": "the node pack poses"}))
         world.post(events.SamplerTimed("sampler", 1.0))
         world.post(events.Noted("a model file was replaced, and is loaded again"))
         world.children.crash(world.find_gpu(scenes.OTHER_GPU))
