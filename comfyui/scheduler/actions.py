@@ -15,7 +15,7 @@ from .placement.routes import Engine, Route
 
 if TYPE_CHECKING:
     from .gpus import GPU, Household
-    from .placement.division import Partner
+    from .placement.division import Team
     from .placement.origins import StoredOrigins
     from .queued import Outputs, Queued
     from .timing.estimates import Subject
@@ -79,7 +79,7 @@ class Placed(Reply):
     placement: Placement | None  # None if ComfyUI computes the whole prompt.
     route: Route  # It has changed if its GPU could not begin the prompt.
     kept_files: frozenset[frozenset[str]] = frozenset()  # The Plan.files of other prompts whose models stay cached.
-    partners: tuple[tuple[str, Partner], ...] = ()  # The samplers that share their steps, each with its partner.
+    teams: tuple[tuple[str, Team], ...] = ()  # The samplers that share their steps, each with its team.
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from ..prompts.graph import Link
 from .gpus import GPU, Household
 from .options import Imports, Settings
-from .placement.division import Partner
+from .placement.division import Partner, Team
 from .placement.origins import StoredOrigins
 from .placement.routes import Engine, GroupDoubt, Route
 from .queued import Held, Queued
@@ -415,8 +415,8 @@ class SamplingEnded(Event):
     node: str
     place: str  # See routes.py.
     engine: Engine
-    partner: Partner | None = None  # It is set if ComfyUI has divided its own steps.
-    has_replaced_partner: bool = False  # ComfyUI has computed some of that partner's rows.
+    team: Team | None = None  # It is set if ComfyUI has divided its own steps.
+    has_replaced_partner: bool = False  # ComfyUI has computed a partner's rows, or some of those steps whole.
     shares: str = ""  # See Origin.shares.
 
 
@@ -431,17 +431,18 @@ class SamplerTimed(Event):
 
 @dataclass(frozen=True)
 class SharingBegan(Event):
-    """A sampling with a partner is about to load its model, so the partner's child can do the same."""
+    """A sampling with partners is about to load its model, so their children can do the same."""
 
     node: str
-    partner: Partner
+    team: Team
 
 
 @dataclass(frozen=True)
 class RowsMissing(Event):
-    """Asks whether a divided step waits for its partner's child. The reply is a Decision, with that child's job."""
+    """Asks whether a divided step waits for a partner's child. The reply is a Decision, with that child's job."""
 
     node: str
+    team: Team
     partner: Partner
     saved_seconds: float | None = None  # ComfyUI's own time for all rows that it has sent, or None before the first.
     waited_seconds: float = 0.0  # For all those rows.
@@ -449,10 +450,12 @@ class RowsMissing(Event):
 
 @dataclass(frozen=True)
 class SharingEnded(Event):
-    """A sampling needs its partner no longer."""
+    """A sampling needs its partners no longer."""
 
-    partner: Partner
-    obstacle: str = ""  # A clause, if it could not use that partner to its end.
+    team: Team
+    obstacle: str = ""  # A clause, if it could not use them to its end.
+    culprit: Partner | None = None  # It has caused that obstacle. None stands for the model, its patches or its size.
+    whole_step_seconds: float = 0.0  # ComfyUI's step without partners, as the block check has timed it, or 0.
     has_other_model: bool = False  # The child's sampling had another key.
     is_stale: bool = False  # The worker has used a differing file or function, which only a new worker forgets.
 

@@ -1,20 +1,35 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Divides the rows of a step between ComfyUI and a partner. It is a pure function of the partner's share."""
+"""Divides a step between ComfyUI and its partners. It is a pure function of their shares."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
+MAX_PARTNERS = 3
+MIN_TOKENS = 1024  # A forward with fewer tokens is not divided by tokens.
+
 
 class Partner(NamedTuple):
-    """Another GPU whose child or guest computes some rows of each of ComfyUI's steps."""
+    """Another GPU whose child or guest computes a part of each of ComfyUI's steps."""
 
     gpu: str
     key: str  # Its GPU.key.
-    percent: int  # Its part of the speed of both GPUs, from 1 to 99.
+    percent: int  # Its part of the speed of all the team's GPUs, from 1 to 99.
     is_equal: bool  # It has ComfyUI's model of GPU and runtime, so ComfyUI can compute its rows with the same result.
+
+
+class Team(NamedTuple):
+    """The partners of a sampling. Rows have one partner. Tokens have up to MAX_PARTNERS, all in ComfyUI's PC."""
+
+    partners: tuple[Partner, ...]
+    divides_tokens: bool = False
+
+    def list_shares(self) -> tuple[int, ...]:
+        """Returns the percent of ComfyUI, and then that of each partner."""
+        others = [partner.percent for partner in self.partners]
+        return (100 - sum(others), *others)
 
 
 class Division(NamedTuple):
