@@ -61,7 +61,7 @@ func run(ctx context.Context, args []string) error {
 	flags.StringVar(&o.ComfyUI, "comfyui", "", "gpu, household, evening: `folder` of the ComfyUI to compare with; -python must be its Python")
 	flags.StringVar(&o.Images, "images", "", "quality: glob `pattern` of the images for the published transformers, instead of four from the repository")
 	flags.StringVar(&o.Logs, "logs", "", "evening: `folder` in which to keep the logs")
-	flags.StringVar(&o.Packs, "packs", "", "evening: `folder` whose subfolders are installed as node packs in the sections unchanged-* and queue-*; -python must have their requirements")
+	flags.StringVar(&o.Packs, "packs", "", "evening: `folder` whose subfolders are installed as node packs in the sections mixed-*, unchanged-*, queue-*, route-* and single-*; -python must have their requirements")
 	flags.IntVar(&o.PCs, "pcs", 0, "evening: measure only this `number` of PCs, 1 or 2, instead of comparing both")
 	flags.IntVar(&o.Ring, "ring", 3, "gpu: `slots` of the ring")
 	flags.BoolVar(&o.Page, "page", false, "record the figures of complete sections with 9 or more rounds in "+figures.DataFile)

@@ -206,6 +206,34 @@ def build_klein() -> Tensors:
     return {**tensors, METADATA: {"_quantization_metadata": json.dumps(formats)}}
 
 
+def build_flux() -> Tensors:
+    model = comfy.ldm.flux.model.Flux(
+        in_channels=16, out_channels=16, vec_in_dim=768, context_in_dim=4096, hidden_size=3072, mlp_ratio=4.0,
+        num_heads=24, depth=19, depth_single_blocks=38, axes_dim=[16, 56, 56], theta=10000, patch_size=2, qkv_bias=True,
+        guidance_embed=True, txt_ids_dims=[], **EMPTY,
+    )  # fmt: skip
+    tensors = {name.replace("_norm.weight", "_norm.scale"): t for name, t in list_tensors(model, dtype=BF16).items()}
+    return to_scaled_fp8(tensors, "_blocks")
+
+
+def build_t5() -> Tensors:
+    model = comfy.text_encoders.t5.T5(read_config("text_encoders/t5_config_xxl.json"), **EMPTY)
+    return to_scaled_fp8(list_tensors(model), r"Attention\.[qkvo]\.|Dense")
+
+
+def list_qwen_image_tensors() -> Tensors:
+    return list_tensors(comfy.ldm.qwen_image.model.QwenImageTransformer2DModel(**EMPTY), dtype=BF16)
+
+
+def build_qwen_image_lora() -> Tensors:
+    return build_lora(list_qwen_image_tensors(), r"^transformer_blocks.*(attn|mlp)", "diffusion_model.", rank=64)
+
+
+def build_qwen_vl() -> Tensors:
+    model = comfy.text_encoders.llama.Qwen25_7BVLI({}, **EMPTY)
+    return to_scaled_fp8(list_tensors(model, dtype=BF16), r"^model\.layers|^visual\.blocks")
+
+
 def build_qwen() -> Tensors:
     return list_tensors(comfy.text_encoders.llama.Qwen3_4B({}, **EMPTY), dtype=BF16)
 
@@ -309,16 +337,22 @@ BUILDERS = {
     "checkpoints/ltx-2-19b-fp8": lambda: build_ltx(48),
     "checkpoints/sd_xl_base_1.0": build_sdxl,
     "diffusion_models/flux-2-klein-4b-fp8": build_klein,
+    "diffusion_models/flux1-dev-fp8": build_flux,
+    "diffusion_models/qwen_image_fp8": lambda: to_scaled_fp8(list_qwen_image_tensors(), "^transformer_blocks"),
     "diffusion_models/wan2.1_t2v_14B_distilled_fp8_scaled": build_wan,
     "diffusion_models/wan2.2_t2v_high_noise_14B_fp8_scaled": build_wan,
     "diffusion_models/wan2.2_t2v_low_noise_14B_fp8_scaled": build_wan,
     "diffusion_models/z_image_turbo_bf16": build_z_image,
     "latent_upscale_models/ltx-2-spatial-upscaler-x2": build_ltx_upscaler,
+    "loras/qwen_image_lightning_8steps": build_qwen_image_lora,
     "loras/sdxl_style": build_sdxl_lora,
     "loras/wan2.2_t2v_4steps_high_noise": build_wan_lora,
     "loras/wan2.2_t2v_4steps_low_noise": build_wan_lora,
+    "text_encoders/clip_l": lambda: build_clip("sd1_clip_config.json"),
     "text_encoders/gemma_3_12B_it_fp4_mixed": build_gemma,
+    "text_encoders/qwen_2.5_vl_7b_fp8_scaled": build_qwen_vl,
     "text_encoders/qwen_3_4b": build_qwen,
+    "text_encoders/t5xxl_fp8_e4m3fn_scaled": build_t5,
     "text_encoders/umt5_xxl_fp8_e4m3fn_scaled": build_umt5,
     "vae/ae": build_flux_vae,
     "vae/flux2-vae": build_flux2_vae,

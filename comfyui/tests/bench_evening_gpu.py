@@ -15,12 +15,18 @@ import threading
 import time
 from pathlib import Path
 
+import bench_evening_memory as memory
 import bench_evening_trace as tracing
 import comfy.model_management
 import folder_paths
 import torch
+from bench_evening_divided import Divider
+from bench_evening_streams import Streams
 
 INTERRUPT_SECONDS = 0.1  # A GPU finishes the work that has been issued.
+HOST_RATE = 40e9  # Bytes per second of the RAM, for all slots together.
+WEIGHT_FRACTION = 0.75  # Of a GPU's memory. The rest is for activations and the driver.
+PROCESS_BYTES = 2 * 10**9  # The RAM of ComfyUI or a child, without weights.
 BASE = Path(folder_paths.base_path)
 IS_CHILD = bool(os.environ.get("DISTORCH_LOOKAHEAD_CHILD"))
 SELECTED_UUID = os.environ.get("CUDA_VISIBLE_DEVICES", "").removeprefix("GPU-")  # of a child
@@ -38,7 +44,10 @@ class Weights:
     """The weights that a stand-in would have."""
 
     size: int  # In bytes, with 16 bits for each value.
+    name: str  # It is equal in all processes.
+    stored_size: int  # In bytes, as the files have them.
     is_in_ram: bool = False
+    has_loras: bool = False
 
 
 class GPU:
@@ -58,22 +67,47 @@ class GPU:
         self.disk_rate = config.get("disk_rate", 0)
         self.lora_seconds = config.get("lora_seconds", 0)
         self.splits_guidance = config.get("splits_guidance", False)
+        diffusion_mflops = int(self.settings.mflops * (config.get("kernel_speedup") or 1))
+        self.diffusion_settings = dataclasses.replace(self.settings, mflops=diffusion_mflops)
+        self.slot_rate = min(self.settings.copy_rate(self.index), HOST_RATE / len(uuids))
+        rates = tracing.pc_cost.Rates(*self.diffusion_settings.compute_rates(self.index))
+        self.divider = Divider(Streams(rates, self.slot_rate))
+        self.vram = memory.VRAM(int(WEIGHT_FRACTION * self.memory_bytes))
+        self.file_cache = None
+        if path := config.get("file_cache"):
+            capacity = self.ram_bytes * 4 // 5 - PROCESS_BYTES * len(uuids)
+            self.file_cache = memory.FileCache(path, capacity, self.disk_rate)
         self.traces = tracing.TraceCache(Path(config["traces"]))
         self._lock = threading.Lock()
         self._free_at = 0.0  # The work that this process has issued ends then.
 
-    def time_read(self, size: int) -> float:
-        """Returns the seconds for reading so many bytes of a file."""
-        return size / self.disk_rate if self.disk_rate else 0.0
+    def time_read(self, name: str, start: int, end: int) -> float:
+        """Returns the seconds until a range of a file's bytes is in RAM."""
+        if self.file_cache is None:
+            return (end - start) / self.disk_rate if self.disk_rate else 0.0
+        now = time.perf_counter()
+        return self.file_cache.read(name, start, end, now) - now
 
-    def time_load(self, weights: Weights, merges_loras: bool) -> float:
+    def time_load(self, weights: Weights) -> float:
         """Returns the seconds until weights are on the GPU. The first load reads them, as dynamic VRAM does."""
-        if not self.disk_rate:
+        if not self.disk_rate or self.file_cache is not None:  # With a file cache, each call pays in fetch_weights.
             return 0.0
-        seconds = (
-            weights.size / self.settings.copy_rate(self.index) if weights.is_in_ram else self.time_read(weights.size)
-        )
-        return seconds + self.lora_seconds * merges_loras
+        rate = self.settings.copy_rate(self.index) if weights.is_in_ram else self.disk_rate
+        return weights.size / rate + self.lora_seconds * weights.has_loras
+
+    def fetch_weights(self, weights: Weights) -> float:
+        """Waits for the disk and for LoRAs before a call, as far as its weights are not resident.
+
+        Returns the seconds of their transfer, which overlaps the call.
+        """
+        size = weights.stored_size
+        missing = 0 if self.file_cache is None else self.vram.use(weights.name, size)
+        if missing:
+            seconds = self.time_read(weights.name, size - missing, size)
+            seconds += self.lora_seconds * weights.has_loras * missing / size
+            log("fetch", f"{missing / 1e9:.2f} GB of {weights.name} after {seconds:.4f} s")
+            self.occupy(time.perf_counter(), seconds)
+        return missing / self.slot_rate
 
     def check_memory(self, trace: tracing.Trace) -> None:
         """Fails if a single product exceeds the GPU. A real call needs more, so a real GPU would fail too."""

@@ -10,10 +10,12 @@ Models of the cluster, and a child that sends its forwards there, are left uncha
 local-gpu.json in the base directory names the simulated PC (pc.py), ComfyUI's GPU in it, and the folder of traces.
 Its ram_bytes, unless that is 0, is the RAM that ComfyUI's process sees. With disk_rate (bytes per second) and
 lora_seconds, loading takes time, in ComfyUI and in each child. With splits_guidance, ComfyUI's node MultiGPU CFG Split
-also finds the PC's next GPU.
+also finds the PC's next GPU. With file_cache, the sizes of VRAM and RAM limit the weights (bench_evening_memory.py).
+kernel_speedup multiplies the FLOP/s of diffusion models.
+A forward that is divided by tokens runs the model's code each time (bench_evening_divided.py).
 A guest child on another PC gets that PC in the variable EVENING_GUEST_PC.
-local-gpu.txt gets a line for each read, load, trace, call, forward and out-of-memory error, except from a child,
-which cannot write it.
+local-gpu.txt gets a line for each read, load, fetch, trace, call, forward, divided forward and out-of-memory error,
+except from a child, which cannot write it.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ import zlib
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 
 import comfy.model_management
 import comfy.model_patcher
@@ -54,21 +56,41 @@ sys.path.remove(TESTS)
 NODE_CLASS_MAPPINGS: dict[str, Any] = {}
 
 LOADERS = (
-    "CheckpointLoaderSimple", "UNETLoader", "CLIPLoader", "VAELoader",
+    "CheckpointLoaderSimple", "UNETLoader", "CLIPLoader", "DualCLIPLoader", "VAELoader",
     "LTXAVTextEncoderLoader", "LTXVAudioVAELoader", "LatentUpscaleModelLoader",
 )  # fmt: skip
 QUANTISATION_SUFFIXES = ("scaled_fp8", ".scale_weight", ".weight_scale", ".weight_scale_2", ".input_scale")
+DIFFUSION_PREFIX = "model.diffusion_model."  # in a checkpoint
 MAX_KEPT_ELEMENTS = 1 << 10  # nodes use small buffers, such as a VAE's means, outside of any call
 # A result is constant except for this many values. An agent's result is constant too.
 VARYING_VALUES = 256
 
 
+class ModelFile(NamedTuple):
+    name: str
+    size: int  # in bytes
+    diffusion_size: int  # of the diffusion model in a checkpoint, or 0 for another file
+
+
 class Loading(threading.local):
     is_in_loader = False
-    is_local = False  # the loader has read a file of this PC
+    files: tuple[ModelFile, ...] = ()  # of this PC, which the loader has read
+
+    @property
+    def is_local(self) -> bool:
+        return bool(self.files)
 
 
 loading = Loading()
+
+
+class Issued(NamedTuple):
+    """A call whose work the GPU has received."""
+
+    result: Any  # Its tensors have only shapes and dtypes.
+    begin: float
+    seconds: float  # from begin until the work ends
+    busy_seconds: float  # in which the GPU computes
 
 
 @dataclasses.dataclass
@@ -78,27 +100,48 @@ class TimedCall:
     gpu: GPU
     original: Callable[..., Any]
     name: str  # identifies the model's architecture and the method
+    weights: Weights
+    is_diffusion: bool
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         begin, buffer = time.perf_counter(), kwargs.pop("output_buffer", None)
         inputs = tree_leaves((args, {name: value for name, value in kwargs.items() if name != "transformer_options"}))
-        key = repr([self.name, [getattr(value, "shape", None) for value in inputs]])
-        trace = self.gpu.traces.find(key)
-        if trace is None:
-            trace = tracing.trace_call(lambda: self.original(*args, **kwargs))
-            self.gpu.traces.add(key, trace)
-            log("trace", f"{time.perf_counter() - begin:.4f}")
-        self.gpu.check_memory(trace)
-        seconds = trace.compute_seconds(self.gpu.settings, self.gpu.index)
+        if self.is_diffusion and self.gpu.divider.is_active():
+            issued = self._issue_divided(args, kwargs)
+        else:
+            issued = self._issue_whole(begin, inputs, lambda: self.original(*args, **kwargs))
         generator = numpy.random.default_rng(compute_checksum(inputs))
-        result = tree_map_only(torch.Tensor, lambda t: draw_values(t, generator), trace.result)
+        result = tree_map_only(torch.Tensor, lambda t: draw_values(t, generator), issued.result)
         if buffer is not None:
             result = buffer.copy_(result)
-        self.gpu.occupy(begin, seconds)
-        log("call", f"{seconds:.4f}")
+        self.gpu.occupy(issued.begin, issued.seconds)
+        log("call", f"{issued.busy_seconds:.4f}")
         if self.name.endswith(" forward"):
             log("forward", "")
         return result
+
+    def _issue_whole(self, begin: float, inputs: list[Any], call: Callable[[], Any]) -> Issued:
+        key = repr([self.name, [getattr(value, "shape", None) for value in inputs]])
+        trace = self.gpu.traces.find(key)
+        if trace is None:
+            trace = tracing.trace_call(call)
+            self.gpu.traces.add(key, trace)
+            log("trace", f"{time.perf_counter() - begin:.4f}")
+        self.gpu.check_memory(trace)
+        settings = self.gpu.diffusion_settings if self.is_diffusion else self.gpu.settings
+        seconds = trace.compute_seconds(settings, self.gpu.index)
+        if self.gpu.file_cache is None:
+            return Issued(trace.result, begin, seconds, seconds)
+        # LTX-2 preprocesses its text with a small part of the diffusion model's weights.
+        transfer_seconds = 0.0 if self.name.endswith("_text_embeds") else self.gpu.fetch_weights(self.weights)
+        return Issued(trace.result, time.perf_counter(), max(seconds, transfer_seconds), seconds)
+
+    def _issue_divided(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Issued:
+        transfer_seconds = self.gpu.fetch_weights(self.weights)
+        begin, cpu_seconds = time.perf_counter(), time.thread_time()
+        forward = self.gpu.divider.run_forward(self.original, args, kwargs, transfer_seconds)
+        log("divided", f"{time.thread_time() - cpu_seconds:.4f}")
+        return Issued(forward.result, begin, forward.end - begin, forward.busy_seconds)
 
 
 def compute_checksum(values: list[Any]) -> int:
@@ -118,8 +161,8 @@ def draw_values(traced: torch.Tensor, generator: numpy.random.Generator) -> torc
     return result
 
 
-def read_header(path: str) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
-    """Returns a file's metadata and its tensors, as unquantised zeros without memory.
+def read_header(path: str) -> tuple[dict[str, torch.Tensor], dict[str, str], ModelFile]:
+    """Returns a file's tensors as unquantised zeros without memory, its metadata and its sizes.
 
     Only a tokeniser has its content.
     """
@@ -135,10 +178,12 @@ def read_header(path: str) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
                 tensors[name] = torch.frombuffer(bytearray(file.read(entry["shape"][0])), dtype=torch.uint8)
             elif not name.endswith(QUANTISATION_SUFFIXES):
                 tensors[name] = torch.zeros(()).expand(entry["shape"])
-    return tensors, metadata
+    ranges = [entry["data_offsets"] for name, entry in header.items() if name.startswith(DIFFUSION_PREFIX)]
+    diffusion_size = sum(end - start for start, end in ranges)
+    return tensors, metadata, ModelFile(os.path.basename(path), os.path.getsize(path), diffusion_size)
 
 
-def replace_methods(gpu: GPU, module: Any, names: tuple[str, ...]) -> None:
+def replace_methods(gpu: GPU, module: Any, names: tuple[str, ...], weights: Weights, is_diffusion: bool) -> None:
     """Takes the memory from a module's weights, and times its methods."""
     for part in module.modules():
         for name, t in part._parameters.items():
@@ -150,20 +195,30 @@ def replace_methods(gpu: GPU, module: Any, names: tuple[str, ...]) -> None:
     architecture = tracing.describe_model(module)
     for name in names:
         if hasattr(module, name):
-            setattr(module, name, TimedCall(gpu, getattr(module, name), f"{architecture} {name}"))
+            setattr(module, name, TimedCall(gpu, getattr(module, name), f"{architecture} {name}", weights, is_diffusion))
 
 
 def adopt(gpu: GPU, output: Any) -> None:
     """Turns the output of a loader into a stand-in."""
     model = getattr(output, "patcher", output).model
+    names: tuple[str, ...] = ("forward", "preprocess_text_embeds")
     if isinstance(output, comfy.sd.CLIP):
-        replace_methods(gpu, model, ("encode_token_weights",))
+        names = ("encode_token_weights",)
     elif isinstance(output, comfy.sd.VAE):
-        replace_methods(gpu, model, ("encode", "decode"))
-    else:
-        replace_methods(gpu, getattr(model, "diffusion_model", model), ("forward", "preprocess_text_embeds"))
-    model.stand_in_weights = Weights(tracing.pc_cost.ELEMENT_BYTES * sum(t.numel() for t in model.parameters()))
+        names = ("encode", "decode")
+    module = getattr(model, "diffusion_model", model)
+    weights = describe_weights(model, loading.files)
+    replace_methods(gpu, module, names, weights, is_diffusion=module is not model)
+    model.stand_in_weights = weights
     model.to = lambda *_, **__: model
+
+
+def describe_weights(model: Any, files: tuple[ModelFile, ...]) -> Weights:
+    """A model has the size of its own files. A checkpoint stores all but its diffusion model with 16 bits."""
+    size = tracing.pc_cost.ELEMENT_BYTES * sum(t.numel() for t in model.parameters())
+    own_size = sum(file.size for file in files if not file.diffusion_size)
+    stored_size = own_size or (files[0].diffusion_size if hasattr(model, "diffusion_model") else size)
+    return Weights(size, f"{type(model).__name__} in {files[0].name}", stored_size)
 
 
 def wrap(owner: Any, name: str, replacement: Callable[..., Any]) -> None:
@@ -196,7 +251,7 @@ def run_loader(gpu: GPU, original: Any, *args: Any, **kwargs: Any) -> Any:
                 adopt(gpu, output)
         return result
     finally:
-        loading.is_in_loader = loading.is_local = False
+        loading.is_in_loader, loading.files = False, ()
 
 
 def load_parts(gpu: GPU, original: Any, path: str, *args: Any, **kwargs: Any) -> Any:
@@ -211,12 +266,12 @@ def read_file(
 ) -> Any:
     is_on_this_pc = type(ckpt) is str  # A file of the cluster has a subclass.
     if is_on_this_pc and not loading.is_in_loader:  # It is a LoRA, for example.
-        time.sleep(gpu.time_read(os.path.getsize(ckpt)))
+        time.sleep(gpu.time_read(os.path.basename(ckpt), 0, os.path.getsize(ckpt)))
     if not loading.is_in_loader or not is_on_this_pc:
         return original(ckpt, safe_load=safe_load, device=device, return_metadata=return_metadata)
-    loading.is_local = True
     log("read", os.path.basename(ckpt))
-    tensors, metadata = read_header(ckpt)
+    tensors, metadata, file = read_header(ckpt)
+    loading.files += (file,)
     return (tensors, metadata) if return_metadata else tensors
 
 
@@ -228,7 +283,8 @@ def load_to_device(gpu: GPU, original: Any, patcher: Any, *args: Any, **kwargs: 
     """Waits for as long as ComfyUI would need to patch a stand-in's weights and transfer them to the GPU."""
     model = patcher.model
     if weights := getattr(model, "stand_in_weights", None):
-        seconds = gpu.time_load(weights, merges_loras=bool(patcher.patches) and hasattr(model, "diffusion_model"))
+        weights.has_loras = bool(patcher.patches) and hasattr(model, "diffusion_model")
+        seconds = gpu.time_load(weights)
         log("load", f"{type(model).__name__} {seconds:.4f}")
         time.sleep(seconds)
         weights.is_in_ram = True
@@ -275,6 +331,7 @@ def install() -> None:
     wrap(comfy.model_management, "get_total_memory", functools.partial(get_total_memory, gpu))
     wrap(torch.nn.Module, "load_state_dict", copy_weights)
     wrap(comfy.model_patcher.ModelPatcher, "load", functools.partial(load_to_device, gpu))
+    gpu.divider.install()
     if gpu.splits_guidance:
         add_second_gpu(GPU(gpu.index + 1))
 

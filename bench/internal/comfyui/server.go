@@ -96,6 +96,9 @@ func prepareComfyUI(dir, files string, hasPack bool) (string, error) {
 	return base, errors.Join(err, cluster.PrepareComfyUIBase(base, links))
 }
 
+// BaseDirectory returns the folder of ComfyUI's models, outputs and settings.
+func (c *Server) BaseDirectory() string { return c.base }
+
 // Stop ends the process and closes its connections.
 func (c *Server) Stop() error {
 	if c.page != nil {

@@ -28,14 +28,12 @@ type Timeline struct {
 	FirstSampler, FirstStep time.Time
 	parallel                time.Duration // in encoders, samplers and VAEs, which another PC can run
 	Saving                  time.Duration // in the nodes that save an image or a video
-	LastStep                time.Duration // between the last two steps of the last sampler that has several
 	Saved, Succeeded        int           // prompts
 	Ends                    []time.Time   // of each prompt
 	Files                   []SavedFile
 
 	class string // of the running node
 	since time.Time
-	step  time.Time // of the running sampler's latest report
 }
 
 // SavedFile is an image or a video in ComfyUI's output folder.
@@ -54,7 +52,7 @@ func (t *Timeline) Add(now time.Time, event, class string) {
 		if isSampler(t.class) || slices.Contains([]string{"CLIPTextEncode", "VAEDecode", "LTXVAudioVAEDecode", "LTXVLatentUpsampler"}, t.class) {
 			t.parallel += now.Sub(t.since)
 		}
-		t.class, t.since, t.step = class, now, time.Time{}
+		t.class, t.since = class, now
 		if isSampler(class) && t.FirstSampler.IsZero() {
 			t.FirstSampler = now
 		}
@@ -62,10 +60,6 @@ func (t *Timeline) Add(now time.Time, event, class string) {
 		if isSampler(class) && t.FirstStep.IsZero() {
 			t.FirstStep = now
 		}
-		if isSampler(class) && !t.step.IsZero() {
-			t.LastStep = now.Sub(t.step)
-		}
-		t.step = now
 	case "executed":
 		if isSaver(class) {
 			t.Saved++

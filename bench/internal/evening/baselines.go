@@ -119,9 +119,10 @@ func (c *baselineCache) measureOn(ctx context.Context, servers []*comfyui.Server
 
 // plainSetup describes ComfyUIs without the node pack.
 type plainSetup struct {
-	gpus    simulatedPC // Each has a ComfyUI. If the stand-in splits guidance, only the first one has.
-	files   []modelFile
-	standIn standInSettings
+	gpus        simulatedPC // Each has a ComfyUI. If the stand-in splits guidance, only the first one has.
+	gpuSettings []string    // further settings of the simulated PC
+	files       []modelFile
+	standIn     standInSettings
 }
 
 // withPlainComfyUIs calls use with the setup's ComfyUIs. files is the folder of the model files. Several calls may run
@@ -159,7 +160,7 @@ func startPlainComfyUIs(
 	ctx context.Context, o *harness.Options, host *netns.Host, setup plainSetup, dir, files string,
 ) ([]*comfyui.Server, error) {
 	gpuFolder := filepath.Join(dir, "gpus")
-	if _, err := setup.gpus.create(ctx, o, gpuFolder, 0); err != nil {
+	if _, err := setup.gpus.create(ctx, o, gpuFolder, 0, setup.gpuSettings...); err != nil {
 		return nil, err
 	}
 	servers := make([]*comfyui.Server, len(setup.gpus))

@@ -29,7 +29,7 @@ func Sections() (all []harness.Section) {
 	for _, m := range eveningModels() {
 		all = append(all, harness.Section{Name: m.name, Title: "an evening with " + m.title + ", on one PC and on two", Run: m.measure})
 	}
-	return append(slices.Concat(mixedSections(), all, unchangedSections(), queueSections(), routeSections(), videoSections()), harness.Section{Name: "equal", Title: "SDXL and FLUX.2 klein 4B on the CPU, against ComfyUI's own results", Run: equalityFigures})
+	return append(slices.Concat(mixedSections(), all, unchangedSections(), queueSections(), routeSections(), singleSections()), harness.Section{Name: "equal", Title: "SDXL and FLUX.2 klein 4B on the CPU, against ComfyUI's own results", Run: equalityFigures})
 }
 
 // eveningScene is one action of the user.

@@ -34,7 +34,8 @@ func locateCache(o *harness.Options) (string, error) {
 	digest := sha256.New()
 	for _, source := range []string{
 		filepath.Join(o.ComfyUI, "comfyui_version.py"), eveningScript, localStandInNodes,
-		"comfyui/tests/bench_evening_gpu.py", "comfyui/tests/bench_evening_trace.py", "agent/engine/torch/torchtest/pc_cost.py",
+		"comfyui/tests/bench_evening_gpu.py", "comfyui/tests/bench_evening_memory.py",
+		"comfyui/tests/bench_evening_trace.py", "agent/engine/torch/torchtest/pc_cost.py",
 	} {
 		text, err := os.ReadFile(source)
 		if err != nil {

@@ -58,10 +58,10 @@ type eveningHome struct {
 	mounted string        // the second PC's folder of copies, or ""
 	line    string        // ComfyUI's connection line
 
-	hasGuests   bool                 // The PCs after the first one have ComfyUI too, and run direct jobs.
+	hasGuests   bool                 // The PCs after the first one have ComfyUI too, and run jobs in guests.
 	memory      [maxPCs]scaledMemory // by PC
 	gpuSettings []string             // further settings of each PC's stand-in
-	loading     loadingCosts         // of ComfyUI and its children
+	standIn     standInSettings      // of ComfyUI and its children. Its RAM is that of the first PC.
 	remoteFiles string               // a further folder of models that only the PCs after the first one have, or ""
 }
 

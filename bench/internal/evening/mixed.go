@@ -192,7 +192,7 @@ func (s mixedScene) measure(ctx context.Context, o *harness.Options, r *harness.
 // startReady starts the PCs and ComfyUI, and waits until each other GPU has passed its test.
 func (h *eveningHome) startReady(ctx context.Context, pcs []simulatedPC, files []modelFile) error {
 	h.hasGuests = true
-	h.loading = mixedStandIn.loadingCosts
+	h.standIn = mixedStandIn
 	h.setRAM(householdRAM)
 	if err := linkCustomNodes(h.inComfyUI(""), clockNodes); err != nil {
 		return err
@@ -200,6 +200,11 @@ func (h *eveningHome) startReady(ctx context.Context, pcs []simulatedPC, files [
 	if err := h.startWithFiles(ctx, pcs, files); err != nil {
 		return err
 	}
+	return h.awaitReadiness(ctx)
+}
+
+// awaitReadiness opens the page, and waits until each other GPU has passed its test.
+func (h *eveningHome) awaitReadiness(ctx context.Context) error {
 	var status comfyui.LookaheadStatus
 	err := h.Comfy.Await(ctx, func() (isReady bool, err error) {
 		backoff.Sleep(ctx, time.Second)

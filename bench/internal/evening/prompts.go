@@ -28,6 +28,7 @@ type eveningModel struct {
 	diffusion, loras []modelFile
 	encoder, vae     modelFile // empty for a checkpoint, which contains them
 	upscaler         modelFile // LTX-2 has one
+	secondEncoder    modelFile // FLUX.1 has one
 	encoderType      string
 	pixels, steps    int
 	height           int // of a video that is not square. pixels is then its width.
@@ -59,7 +60,7 @@ func eveningModels() []eveningModel {
 func (m eveningModel) isCheckpoint() bool { return m.encoder == "" }
 
 func (m eveningModel) files() []modelFile {
-	return slices.DeleteFunc(slices.Concat(m.diffusion, m.loras, []modelFile{m.encoder, m.vae, m.upscaler}), func(f modelFile) bool { return f == "" })
+	return slices.DeleteFunc(slices.Concat(m.diffusion, m.loras, []modelFile{m.encoder, m.secondEncoder, m.vae, m.upscaler}), func(f modelFile) bool { return f == "" })
 }
 
 // other returns the model of the scene "other".
@@ -159,7 +160,11 @@ func (g *templateGraph) addLoaders() (vae []any) {
 	for i, file := range m.loras {
 		g.diffusion[i] = g.Add("LoraLoaderModelOnly", comfyui.Inputs{"model": g.diffusion[i], "lora_name": file.name(), "strength_model": 1})
 	}
-	g.clip = g.load("CLIPLoader", "clip_name", m.encoder, comfyui.Inputs{"type": m.encoderType})
+	if m.secondEncoder == "" {
+		g.clip = g.load("CLIPLoader", "clip_name", m.encoder, comfyui.Inputs{"type": m.encoderType})
+	} else {
+		g.clip = g.Add("DualCLIPLoader", comfyui.Inputs{"clip_name1": m.encoder.name(), "clip_name2": m.secondEncoder.name(), "type": m.encoderType})
+	}
 	return g.load("VAELoader", "vae_name", m.vae, nil)
 }
 
@@ -202,10 +207,13 @@ func (g *templateGraph) sampleKlein() []any {
 }
 
 func (g *templateGraph) sampleZImage() []any {
+	return g.sampleWithoutGuidance(g.Add("ModelSamplingAuraFlow", comfyui.Inputs{"model": g.diffusion[0], "shift": 3}), "res_multistep")
+}
+
+func (g *templateGraph) sampleWithoutGuidance(model []any, sampler string) []any {
 	return g.Add("KSampler", comfyui.Inputs{
-		"model":    g.Add("ModelSamplingAuraFlow", comfyui.Inputs{"model": g.diffusion[0], "shift": 3}),
-		"positive": g.positive, "negative": g.addZeroText(), "latent_image": g.addEmptyImage("EmptySD3LatentImage"),
-		"seed": g.seed, "steps": g.steps, "cfg": 1, "sampler_name": "res_multistep", "scheduler": "simple", "denoise": 1,
+		"model": model, "positive": g.positive, "negative": g.addZeroText(), "latent_image": g.addEmptyImage("EmptySD3LatentImage"),
+		"seed": g.seed, "steps": g.steps, "cfg": 1, "sampler_name": sampler, "scheduler": "simple", "denoise": 1,
 	})
 }
 

@@ -23,9 +23,8 @@ const (
 
 // routeResult has the measurements of some single prompts.
 type routeResult struct {
-	seconds     []float64 // of each prompt
-	stepSeconds float64   // of the last prompt's last step
-	route       comfyui.Route
+	seconds []float64 // of each prompt
+	route   comfyui.Route
 	unchangedCounters
 }
 
@@ -157,7 +156,6 @@ func (h *eveningHome) runSingles(ctx context.Context, prompts []comfyui.Graph) (
 			return result, err
 		}
 		result.seconds = append(result.seconds, timeline.Seconds())
-		result.stepSeconds = timeline.LastStep.Seconds()
 	}
 	backoff.Sleep(ctx, monitorInterval) // The pack learns of a prompt's end after the page.
 	result.unchangedCounters = h.readCounters().since(before)

@@ -49,9 +49,6 @@ func routeHouseholds() []routeHousehold {
 		name: "two-gpus", title: "two equal GPUs in one PC", pcs: []simulatedPC{{rtx3060, rtx3060}},
 		scenes: []routeScene{besideCFGSplit, ofFour},
 	}, {
-		name: "one-pc", title: "two RTX 3090 in one PC", pcs: []simulatedPC{{rtx3090, rtx3090}},
-		scenes: []routeScene{{name: "video", title: "a video at cfg 1", workload: wan, prompts: 3, minGain: 1.6}},
-	}, {
 		name: "unequal", title: "an RTX 3090 and a 3060 in one PC, All together",
 		pcs: []simulatedPC{{rtx3090, rtx3060}}, choice: "together",
 		scenes: []routeScene{{name: "video", title: "a video at cfg 1", workload: wan, prompts: 3, minGain: 1.2}},

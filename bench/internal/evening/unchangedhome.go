@@ -27,7 +27,8 @@ const (
 
 // addCustomNodes gives ComfyUI the first GPU of the first PC.
 func (h *eveningHome) addCustomNodes() error {
-	settings := standInSettings{RAM: h.memory[0].ram, loadingCosts: h.loading}
+	settings := h.standIn
+	settings.RAM = h.memory[0].ram
 	return installStandIn(h.options, h.inComfyUI(""), h.gpuFolder(pcName(0)), 0, settings)
 }
 
@@ -42,6 +43,9 @@ type standInSettings struct {
 	loadingCosts
 	RAM            tensor.Bytes `json:"ram_bytes"`       // With 0, ComfyUI sees this machine's RAM.
 	SplitsGuidance bool         `json:"splits_guidance"` // MultiGPU CFG Split finds the PC's next GPU.
+	KernelSpeedup  float64      `json:"kernel_speedup"`  // It multiplies the FLOP/s of diffusion models. 0 is none.
+	// FileCache is the file with the state of the simulated file cache. With "", the sizes of VRAM and RAM limit no weights.
+	FileCache string `json:"file_cache"`
 }
 
 // installStandIn makes the ComfyUI in base compute on one GPU of the simulated PC in gpuFolder. It also installs the
@@ -124,14 +128,18 @@ func (h *eveningHome) readLog() string {
 
 // unchangedCounters count a household's work.
 type unchangedCounters struct {
-	served       int        // prompts that were sampled ahead
-	loads        int        // reads of a local model's file, and transfers of its weights to the GPU
-	traces       int        // calls that ComfyUI's stand-in had to trace, which takes real time
+	served       int // prompts that were sampled ahead
+	loads        int // reads of a local model's file, and transfers of its weights to the GPU
+	traces       int // calls that ComfyUI's stand-in had to trace, which takes real time
+	traceSeconds float64
 	forwards     int        // calls of ComfyUI's own diffusion models
+	divided      int        // of these calls, those that were divided by tokens
 	memoryErrors int        // out-of-memory errors of ComfyUI's own models
 	localSeconds float64    // GPU time of ComfyUI's own models
 	agentSeconds [2]float64 // GPU time, by PC
 	comfyUI      float64    // CPU time, without the child
+
+	dividedCPUSeconds float64 // of ComfyUI's thread during divided forwards, including its polling
 }
 
 func (c unchangedCounters) since(before unchangedCounters) unchangedCounters {
@@ -139,11 +147,15 @@ func (c unchangedCounters) since(before unchangedCounters) unchangedCounters {
 		served:       c.served - before.served,
 		loads:        c.loads - before.loads,
 		traces:       c.traces - before.traces,
+		traceSeconds: c.traceSeconds - before.traceSeconds,
 		forwards:     c.forwards - before.forwards,
+		divided:      c.divided - before.divided,
 		memoryErrors: c.memoryErrors - before.memoryErrors,
 		localSeconds: c.localSeconds - before.localSeconds,
 		agentSeconds: [2]float64{c.agentSeconds[0] - before.agentSeconds[0], c.agentSeconds[1] - before.agentSeconds[1]},
 		comfyUI:      c.comfyUI - before.comfyUI,
+
+		dividedCPUSeconds: c.dividedCPUSeconds - before.dividedCPUSeconds,
 	}
 }
 
@@ -164,17 +176,22 @@ func describeTraces(count int) string {
 func parseCounters(comfyLog, standInLog string) (c unchangedCounters) {
 	c.served = strings.Count(comfyLog, "this prompt was sampled ahead on")
 	for line := range strings.Lines(standInLog) {
-		switch event, detail, _ := strings.Cut(strings.TrimSpace(line), " "); event {
+		event, detail, _ := strings.Cut(strings.TrimSpace(line), " ")
+		seconds, _ := strconv.ParseFloat(detail, 64) // Some events have no number.
+		switch event {
 		case "read", "load":
 			c.loads++
 		case "trace":
 			c.traces++
+			c.traceSeconds += seconds
+		case "divided":
+			c.divided++
+			c.dividedCPUSeconds += seconds
 		case "forward":
 			c.forwards++
 		case "out-of-memory":
 			c.memoryErrors++
 		case "call":
-			seconds, _ := strconv.ParseFloat(detail, 64) // the stand-in writes a number
 			c.localSeconds += seconds
 		}
 	}
