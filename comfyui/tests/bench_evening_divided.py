@@ -66,10 +66,11 @@ class Divider:
 
     def __init__(self, streams: Streams) -> None:
         self._streams = streams
-        self._launcher = Launcher(streams)
+        self._launcher: Launcher | None = None
         self._tokens: ModuleType | None = None
 
     def install(self) -> None:
+        self._launcher = Launcher(self._streams)
         for module in list(sys.modules.values()):
             if PACKAGE in getattr(module, "__name__", ""):
                 self._adapt(module)
@@ -89,13 +90,13 @@ class Divider:
         self, forward: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any], weight_seconds: float
     ) -> Forward:
         """Issues the work of a diffusion model's forward. Weights need the slot for weight_seconds meanwhile."""
-        assert self._tokens is not None
+        assert self._tokens is not None and self._launcher is not None
         streams = self._streams
         begin, computed, copied = time.perf_counter(), streams.compute_seconds, streams.copy_seconds
         x, timestep, *rest = args
         inputs = {name: value for name, value in kwargs.items() if name != "transformer_options"}
         x, rest, inputs = tree_map_only(torch.Tensor, _move_input, (x, rest, inputs))
-        with self._launcher:
+        with self._launcher.launching():
             result = self._tokens.gather(forward(x, timestep, *rest, **{**kwargs, **inputs}))
         streams.compute_end = max(streams.compute_end, begin + weight_seconds + streams.copy_seconds - copied)
         # An undivided forward returns 32 bits here, and both must draw equal values.

@@ -5,23 +5,30 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
+import re
 import sys
 import time
-from collections.abc import Hashable, Iterable
+from collections.abc import Hashable, Iterable, Iterator
 from typing import Any, NamedTuple
 
 import torch
 from bench_evening_trace import list_tensors, pc_cost
-from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_map_only
 
 COPY_SECONDS = 10e-6  # The latency of each copy through a slot.
 META = torch.device("meta")
+DISPATCH_KEY = "TESTING_ONLY_GenericMode"  # PyTorch has no kernels for it.
+NAMESPACES = ("aten", "comfy_kitchen")
+# These operations keep their meta kernels. The first one is fast, and the others would only slow the start.
+SKIPPED = re.compile(r"::empty_strided$|backward|_foreach|sparse|\.\w*out$")
+HAS_META, HAS_SUBCLASS = 1, 2
 SCALAR_READS = ("item", "is_nonzero", "_local_scalar_dense")
-DEVICE_COPIES = ("cat", "clone", "contiguous", "copy_")
+DEVICE_COPIES = ("cat", "clone", "copy_")
 # The copies of these files exist only in a divided forward. A model's own copies are free, as in an undivided one.
+# That includes its calls of Divided.contiguous.
 DIVIDING_FILES = tuple(os.path.join("shared_forward", name) for name in ("attention.py", "exchange.py", "tokens.py"))
 
 
@@ -52,20 +59,6 @@ def sleep_until(end: float) -> None:
         time.sleep(seconds)
 
 
-class Kind(NamedTuple):
-    """The properties of an operation that do not depend on its operands."""
-
-    name: str
-    is_view: bool  # Some of these copy if they must, such as reshape.
-    is_copy: bool
-
-
-@functools.cache
-def classify(op: Any) -> Kind:
-    name = op.overloadpacket.__name__
-    return Kind(name, op.is_view, name in DEVICE_COPIES)
-
-
 class Output(NamedTuple):
     """A tensor that an operation allocates."""
 
@@ -78,6 +71,12 @@ class Operand(NamedTuple):
     """An operand that an operation changes and returns."""
 
     position: int
+
+
+class Launch(NamedTuple):
+    result: Any  # A value of describe_result.
+    seconds: float
+    is_copy: bool  # Its seconds count only if the division has added it.
 
 
 def describe_result(result: Any, args: tuple[Any, ...]) -> Any:
@@ -98,73 +97,88 @@ def allocate(result: Any, args: tuple[Any, ...]) -> Any:
     return tuple([allocate(each, args) for each in result]) if type(result) is list else result
 
 
-def add_key(values: Iterable[Any], key: list[Hashable]) -> bool:
-    """Appends the properties of operands on which a result's shape depends. Returns whether any is on the GPU."""
-    is_on_gpu = False
+def add_key(values: Iterable[Any], key: list[Hashable]) -> int:
+    """Appends the properties of operands on which a result's shape depends. Returns HAS_META and HAS_SUBCLASS."""
+    flags = 0
     for value in values:
-        if isinstance(value, torch.Tensor):
+        kind = type(value)
+        if kind is torch.Tensor or kind is torch.nn.Parameter:
             key += value.shape, value.stride(), value.dtype
-            is_on_gpu |= value.is_meta
-        elif type(value) is list:
+            flags |= value.is_meta
+        elif kind is list:
             key.append(len(value))
-            is_on_gpu |= add_key(value, key)
+            flags |= add_key(value, key)
+        elif issubclass(kind, torch.Tensor):
+            key.append(kind)
+            return HAS_SUBCLASS
         else:
-            key += type(value), value
-            is_on_gpu |= type(value) is torch.device and value == META
-    return is_on_gpu
+            key += kind, value
+            flags |= kind is torch.device and value == META
+        if flags & HAS_SUBCLASS:
+            break
+    return flags
 
 
-class Launcher(TorchDispatchMode):
+def list_operations() -> Iterator[Any]:
+    """Omits views, whose meta kernels are as fast as real ones. A view that must copy calls another operation."""
+    for name in torch._C._dispatch_get_all_op_names():
+        namespace, _, rest = name.partition("::")
+        if namespace in NAMESPACES and not SKIPPED.search(name):
+            packet, _, overload = rest.partition(".")
+            op = getattr(getattr(getattr(torch.ops, namespace), packet), overload or "default")
+            if not op.is_view:
+                yield op
+
+
+class Launcher:
     """Caches the shapes of each result, because PyTorch's meta kernels take far longer than a real launch.
 
-    Operations without a meta operand really compute.
+    It has the kernels of a dispatch key, which views skip. A TorchDispatchMode would make each view many times as
+    slow as a real one. Operations without a meta operand really compute. A process can have only one launcher.
     """
 
     def __init__(self, streams: Streams) -> None:
-        super().__init__()
         self._streams = streams
-        self._launches: dict[Hashable, tuple[Any, float]] = {}  # Each has a result's description, and its seconds.
+        self._launches: dict[Hashable, Launch] = {}
+        self._key = torch._C._dispatch_key_parse(DISPATCH_KEY)
+        self._libraries = {name: torch.library.Library(name, "IMPL", DISPATCH_KEY) for name in ("_", *NAMESPACES)}
+        self._libraries["_"].fallback(torch.library.fallthrough_kernel, DISPATCH_KEY)
+        for op in list_operations():
+            self._libraries[op.namespace].impl(op, functools.partial(self._dispatch, op))
 
-    @classmethod
-    def _should_skip_dynamo(cls) -> bool:
-        """PyTorch's wrapper would slow each operation, and hide its caller."""
-        return False
+    def launching(self) -> contextlib.AbstractContextManager[Any]:
+        """Surrounds the code whose operations go to the streams. It affects only this thread."""
+        guard: contextlib.AbstractContextManager[Any] = torch._C._IncludeDispatchKeyGuard(self._key)
+        return guard
 
-    def __torch_dispatch__(self, op: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if types:  # A divided tensor first applies its rule, which issues operations on plain tensors.
-            return NotImplemented
-        kwargs = kwargs or {}
-        kind = classify(op)
-        result = self._view(op, kind, args, kwargs) if kind.is_view else self._launch(op, kind, args, kwargs)
-        if kind.is_copy and (result is not args[0] or not kind.is_view) and result.is_meta:
-            caller = sys._getframe(1).f_code
-            if caller.co_filename.endswith(DIVIDING_FILES) and caller.co_name != kind.name:
-                self._streams.compute(2 * result.nbytes / self._streams.rates.bytes_per_second)
-        return result
+    def _bypassing(self) -> Any:
+        return torch._C._ExcludeDispatchKeyGuard(torch._C.DispatchKeySet(self._key))
 
-    def _view(self, op: Any, kind: Kind, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """A view's meta kernel is as fast as its real one. A weight stays on the GPU even for an input in RAM."""
-        if kind.name == "to" and args[0].is_meta:
-            args = tuple([META if type(arg) is torch.device else arg for arg in args])
-            kwargs = {**kwargs, "device": META} if "device" in kwargs else kwargs
-        return op(*args, **kwargs)
-
-    def _launch(self, op: Any, kind: Kind, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        parts: list[Hashable] = [op, *kwargs]
-        if not add_key(args, parts) | add_key(kwargs.values(), parts):
-            return op(*args, **kwargs)
-        if kind.name in SCALAR_READS:
-            sleep_until(self._streams.compute_end)
-            return 1.0 if kind.name != "is_nonzero" and args[0].is_floating_point() else True
+    def _dispatch(self, op: Any, *args: Any, **kwargs: Any) -> Any:
+        parts: list[Any] = [id(op), *kwargs]
+        flags = add_key((*args, *kwargs.values()), parts)
+        if flags & HAS_SUBCLASS:  # A divided tensor applies its rule, which issues operations on plain tensors.
+            return parts[-1].__torch_dispatch__(op, (parts[-1],), args, kwargs)
+        if not flags & HAS_META:
+            with self._bypassing():
+                return op(*args, **kwargs)
         key = tuple(parts)
         if (launch := self._launches.get(key)) is None:
-            launch = self._launches[key] = self._run_meta_kernel(op, kind.name, args, kwargs)
-        result, seconds = launch
-        if seconds:
-            self._streams.compute(seconds)
-        return allocate(result, args)
+            name = op.overloadpacket.__name__
+            if name in SCALAR_READS:
+                sleep_until(self._streams.compute_end)
+                return 1.0 if name != "is_nonzero" and args[0].is_floating_point() else True
+            with self._bypassing():
+                launch = self._launches[key] = self._run_meta_kernel(op, name, args, kwargs)
+        if launch.is_copy:
+            caller = sys._getframe(1).f_code
+            if caller.co_filename.endswith(DIVIDING_FILES) and caller.co_name != "contiguous":
+                self._streams.compute(launch.seconds)
+        elif launch.seconds:
+            self._streams.compute(launch.seconds)
+        return allocate(launch.result, args)
 
-    def _run_meta_kernel(self, op: Any, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, float]:
+    def _run_meta_kernel(self, op: Any, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Launch:
         """A weight gets the dtype of the first other operand, because ComfyUI has loaded it with 32 bits for a CPU."""
         operands = list_tensors(args)
         dtypes = (t.dtype for t in operands if t.is_floating_point() and not isinstance(t, torch.nn.Parameter))
@@ -177,6 +191,9 @@ class Launcher(TorchDispatchMode):
 
         args, kwargs = tree_map_only((torch.Tensor, torch.device), move, (args, kwargs))
         result = op(*args, **kwargs)
+        if name in DEVICE_COPIES:
+            return Launch(describe_result(result, args), 2 * result.nbytes / self._streams.rates.bytes_per_second, True)
         is_tensor = isinstance(result, torch.Tensor)
         work = pc_cost.count_work(name, [t.shape for t in operands], result.shape) if is_tensor else None
-        return describe_result(result, args), pc_cost.compute_seconds([work] if work else [], self._streams.rates)
+        seconds = pc_cost.compute_seconds([work] if work else [], self._streams.rates)
+        return Launch(describe_result(result, args), seconds, False)
