@@ -63,8 +63,8 @@ func (a *Agent) findChild(u *localDevice) *pb.Child {
 	return u.child.find()
 }
 
-// takeChildUsage returns the use of a device by its child since the previous call, or nil if no child owns it. An idle
-// local child beside the agent's model is on standby, and owns nothing.
+// takeChildUsage returns the use of a device by its child since the previous call, or nil if no child owns it. A report
+// outlasts its child by up to childReportTimeout, so that of an idle child does not count beside the agent's model.
 func (a *Agent) takeChildUsage(u *localDevice, hasModel bool) *sharing.GuestUsage {
 	if usage := a.guests.TakeUsage(string(u.info.ID)); usage != nil {
 		return usage

@@ -126,8 +126,7 @@ func (s *guestService) Run(stream pb.Guests_RunServer) error {
 	defer input.Close()
 	go func() { received.CloseWithError(receiveGuestInput(received, stream)) }() // Only the call's end interrupts Recv.
 	err = s.agent.guests.Serve(stream.Context(), guest.Stream{
-		Client: first.GetClient(), Device: first.GetDevice(), IsStandby: first.GetStandby(),
-		Input: input, Output: guestOutput{stream},
+		Client: first.GetClient(), Device: first.GetDevice(), Input: input, Output: guestOutput{stream},
 		Accept: func() error { return stream.Send(&pb.GuestOutput{}) },
 	})
 	if refusal, ok := errors.AsType[*guest.Error](err); ok {

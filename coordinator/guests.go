@@ -77,16 +77,6 @@ func (c *Coordinator) OpenGuest(ctx context.Context, node, device string) (io.Re
 	return c.startGuest(ctx, n, &pb.GuestInput{Client: clientOf(ctx), Device: naming.Printable(device)})
 }
 
-// OpenStandbyGuest is OpenGuest, but leaves all models where they are. The client must free the device before it sends
-// its second frame.
-func (c *Coordinator) OpenStandbyGuest(ctx context.Context, node, device string) (io.ReadWriter, error) {
-	n, err := c.findGuestHost(ctx, node)
-	if err != nil {
-		return nil, err
-	}
-	return c.startGuest(ctx, n, &pb.GuestInput{Client: clientOf(ctx), Device: naming.Printable(device), Standby: true})
-}
-
 // findGuestHost returns the record of a node that can start a guest child.
 func (c *Coordinator) findGuestHost(ctx context.Context, node string) (*pb.NodeRecord, error) {
 	st, id, err := c.readWithNode(ctx, node)

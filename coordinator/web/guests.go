@@ -28,7 +28,6 @@ const (
 func (s *Server) guestRoutes() []route {
 	return []route{
 		{method: "GET", pattern: "/v1/nodes/{name}/child", scope: coordinator.ScopeRun, serve: s.openGuest},
-		{method: "GET", pattern: "/v1/nodes/{name}/standby-child", scope: coordinator.ScopeRun, serve: s.openStandbyGuest},
 		{method: "POST", pattern: "/v1/nodes/{name}/files", scope: coordinator.ScopeDeploy, serve: s.provideFiles},
 		{method: "POST", pattern: "/v1/nodes/{name}/offered-files", scope: coordinator.ScopeRun, serve: s.listOfferedFiles},
 		{method: "PUT", pattern: "/v1/client/children", scope: coordinator.ScopeRun, serve: s.reportChildren},
@@ -38,7 +37,6 @@ func (s *Server) guestRoutes() []route {
 // guestControl is the part of Control that serves direct jobs.
 type guestControl interface {
 	OpenGuest(ctx context.Context, node, device string) (io.ReadWriter, error)
-	OpenStandbyGuest(ctx context.Context, node, device string) (io.ReadWriter, error)
 	ProvideFiles(ctx context.Context, node string, files []*pb.LocalFile) (coordinator.Provision, error)
 }
 
@@ -122,19 +120,8 @@ func (s *Server) reportChildren(w http.ResponseWriter, r *http.Request, _ Client
 	return nil
 }
 
+// openGuest turns the request's connection into the stream of a new guest child.
 func (s *Server) openGuest(w http.ResponseWriter, r *http.Request, _ Client) error {
-	return s.relayGuest(w, r, s.cfg.Control.OpenGuest)
-}
-
-// openStandbyGuest has a route of its own, because an older coordinator would ignore a parameter and unload the models.
-func (s *Server) openStandbyGuest(w http.ResponseWriter, r *http.Request, _ Client) error {
-	return s.relayGuest(w, r, s.cfg.Control.OpenStandbyGuest)
-}
-
-// relayGuest turns the request's connection into the stream of a new guest child.
-func (s *Server) relayGuest(
-	w http.ResponseWriter, r *http.Request, open func(ctx context.Context, node, device string) (io.ReadWriter, error),
-) error {
 	device := r.URL.Query().Get("device")
 	if device == "" || !strings.EqualFold(r.Header.Get("Upgrade"), guestProtocol) {
 		return fail(CodeBadRequest, "the request needs the parameter device and the header Upgrade: %s; "+
@@ -142,7 +129,7 @@ func (s *Server) relayGuest(
 	}
 	ctx, cancel := context.WithCancel(r.Context())
 	defer cancel()
-	child, err := open(ctx, r.PathValue("name"), device)
+	child, err := s.cfg.Control.OpenGuest(ctx, r.PathValue("name"), device)
 	if err != nil {
 		return err
 	}

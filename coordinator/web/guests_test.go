@@ -50,10 +50,6 @@ func (c guestCluster) OpenGuest(ctx context.Context, node, _ string) (io.ReadWri
 	return own, nil
 }
 
-func (c guestCluster) OpenStandbyGuest(ctx context.Context, node, device string) (io.ReadWriter, error) {
-	return c.OpenGuest(ctx, node, device)
-}
-
 func (guestCluster) ProvideFiles(_ context.Context, node string, _ []*pb.LocalFile) (coordinator.Provision, error) {
 	files := []coordinator.ProvidedFile{{}, {Digest: "d", Bytes: 1, ModifiedUnixNanos: 1}}
 	return coordinator.Provision{Files: files}, refuseByName(node)
@@ -61,10 +57,6 @@ func (guestCluster) ProvideFiles(_ context.Context, node string, _ []*pb.LocalFi
 
 func (c *cluster) OpenGuest(ctx context.Context, node, device string) (io.ReadWriter, error) {
 	return guestCluster{children: make(chan net.Conn, 1)}.OpenGuest(ctx, node, device)
-}
-
-func (c *cluster) OpenStandbyGuest(ctx context.Context, node, device string) (io.ReadWriter, error) {
-	return c.OpenGuest(ctx, node, device)
 }
 
 func (c *cluster) ProvideFiles(ctx context.Context, node string, files []*pb.LocalFile) (coordinator.Provision, error) {
@@ -83,9 +75,9 @@ func (*cluster) ReportChildren(_ context.Context, isWorking map[string]bool) err
 }
 
 // upgrade asks for a stream to a node's guest child.
-func (r *rig) upgrade(node, subject string) (net.Conn, *bufio.Reader, int) {
+func (r *rig) upgrade(node string) (net.Conn, *bufio.Reader, int) {
 	r.Helper()
-	conn, path := r.dial(), "/v1/nodes/"+node+"/"+subject
+	conn, path := r.dial(), "/v1/nodes/"+node+"/child"
 	fmt.Fprintf(conn, "GET %s?device=cpu HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer all\r\nUpgrade: %s\r\n\r\n", path, guestProtocol)
 	reader := bufio.NewReader(conn)
 	res, err := http.ReadResponse(reader, nil)
@@ -102,10 +94,8 @@ func (r *rig) guestAnswers() {
 	for node, want := range map[string]int{
 		"a": 101, "not_allowed": 403, "gone": 404, "no_comfyui": 409, "old_agent": 409, "busy": 429, "paused": 503,
 	} {
-		for _, subject := range []string{"child", "standby-child"} {
-			if _, _, got := r.upgrade(node, subject); got != want {
-				r.Errorf("the stream to %s/%s: %d, want %d", node, subject, got, want)
-			}
+		if _, _, got := r.upgrade(node); got != want {
+			r.Errorf("the stream to %s: %d, want %d", node, got, want)
 		}
 	}
 	for uuid, want := range map[string]int{
@@ -122,7 +112,6 @@ func (r *rig) guestAnswers() {
 		want               int
 	}{
 		{"GET", "a/child", "", 400},
-		{"GET", "a/standby-child", "", 400},
 		{"POST", "a/files", files, 200},
 		{"POST", "a/files", `{"files":1}`, 400},
 		{"POST", "gone/files", files, 404},
@@ -165,7 +154,7 @@ func TestGuestChildEndsWithItsClient(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				children, tokens := make(chan net.Conn, 1), &revocableClients{Clients: testClients()}
 				r := newVirtualRig(t, func(c *Config) { c.Control, c.Clients = guestCluster{c.Control, children}, tokens })
-				client, reader, _ := r.upgrade("a", "child")
+				client, reader, _ := r.upgrade("a")
 				client.SetDeadline(time.Time{})
 				child := <-children
 				time.Sleep(30 * time.Minute)

@@ -391,24 +391,6 @@ paths:
         "409": {$ref: "#/components/responses/Conflict"}
         "429": {$ref: "#/components/responses/Busy"}
         "503": {$ref: "#/components/responses/Unavailable"}
-  /v1/nodes/{name}/standby-child:
-    parameters:
-      - {$ref: "#/components/parameters/Name"}
-    get:
-      summary: Start a guest child beside the node's models. It takes its GPU with the client's second frame. Scope run.
-      parameters:
-        - {name: device, in: query, required: true, schema: {type: string}, description: "the device's name, such as cuda:0"}
-        - {name: Upgrade, in: header, required: true, schema: {enum: [distorch-child/1]}}
-      responses:
-        "101":
-          description: Frames follow in both directions. The child ends with the connection.
-        "400": {$ref: "#/components/responses/BadRequest"}
-        "401": {$ref: "#/components/responses/Unauthenticated"}
-        "403": {$ref: "#/components/responses/Forbidden"}
-        "404": {$ref: "#/components/responses/NotFound"}
-        "409": {$ref: "#/components/responses/Conflict"}
-        "429": {$ref: "#/components/responses/Busy"}
-        "503": {$ref: "#/components/responses/Unavailable"}
   /v1/nodes/{name}/files:
     parameters:
       - {$ref: "#/components/parameters/Name"}

@@ -88,8 +88,6 @@ type childControl struct {
 	Digests   []string `json:"digests"`    // of find
 	IsWorking bool     `json:"is_working"` // of usage
 	GPUBytes  int64    `json:"gpu_bytes"`  // of usage
-	// IsOnStandby is a field of usage. The child has released its models, and leaves the GPU to the agent.
-	IsOnStandby bool `json:"is_on_standby"`
 }
 
 // readControl reads the rest of a child's control frame.

@@ -15,18 +15,10 @@ import (
 	"os"
 	"slices"
 	"sync"
-	"time"
 
 	"github.com/distorch/distorch/agent/device"
 	"github.com/distorch/distorch/agent/internal/sharing"
-	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/model/tensor"
-)
-
-const (
-	// handoverTimeout limits how long the first job of a child on standby waits for the agent's models to leave.
-	handoverTimeout  = 10 * time.Second
-	handoverInterval = 50 * time.Millisecond
 )
 
 // Code is the stable name of the reason why a stream is refused or closed.
@@ -105,7 +97,7 @@ type Host struct {
 	mu       sync.Mutex
 	children map[string]*session // by device
 	paused   map[string]bool     // by device
-	vacated  chan struct{}       // closed and replaced when a child exits or returns to standby
+	vacated  chan struct{}       // closed and replaced when a child exits
 }
 
 // NewHost deletes the scratch folders that an earlier process has left, and the kernels of a withdrawn consent.
@@ -135,7 +127,7 @@ func (h *Host) CheckConsent(client string) error {
 }
 
 // acquire makes a session the owner of its device, and returns its GPU, if any. It first ends the same client's earlier
-// child there, or any child on standby.
+// child there.
 func (h *Host) acquire(ctx context.Context, s *session) (*GPU, error) {
 	for {
 		gpu, previous, err := h.tryAcquire(s)
@@ -161,18 +153,14 @@ func (h *Host) tryAcquire(s *session) (gpu *GPU, previous *session, err error) {
 	if gpu, err = h.cfg.CheckDevice(s.device); err != nil {
 		return nil, nil, err
 	}
-	if !s.isOnStandby {
-		if err := h.cfg.CheckUnused(s.device); err != nil {
-			return nil, nil, err
-		}
+	if err := h.cfg.CheckUnused(s.device); err != nil {
+		return nil, nil, err
 	}
 	previous = h.children[s.device]
 	switch {
 	case previous == nil:
 		h.children[s.device] = s
-	case s.isOnStandby:
-		return nil, nil, &Error{Busy, fmt.Sprintf("%s of %s has a guest child already", s.device, h.cfg.NodeName)}
-	case previous.client != s.client && !previous.isOnStandby:
+	case previous.client != s.client:
 		return nil, nil, &Error{Busy, fmt.Sprintf("%s of %s runs another client's jobs; try again later",
 			s.device, h.cfg.NodeName)}
 	}
@@ -185,53 +173,15 @@ func (h *Host) release(s *session) {
 	defer h.mu.Unlock()
 	delete(h.children, s.device)
 	close(s.released)
-	h.signalVacancy()
-}
-
-// signalVacancy closes the channel that Running has returned. The caller holds h.mu.
-func (h *Host) signalVacancy() {
 	close(h.vacated)
 	h.vacated = make(chan struct{})
 }
 
-// beginStandby takes the GPU from a child that has released its models.
-func (h *Host) beginStandby(s *session) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	s.isOnStandby = true
-	h.signalVacancy()
-}
-
-// endStandby gives a child on standby its GPU as soon as no stage uses that. It returns an *Error after handoverTimeout.
-// It does nothing if the child owns its GPU.
-func (h *Host) endStandby(ctx context.Context, s *session) error {
-	ctx, cancel := context.WithTimeout(ctx, handoverTimeout)
-	defer cancel()
-	for {
-		h.mu.Lock()
-		var err error
-		if s.isOnStandby { // The relay and a child's report may both be waiting here.
-			err = h.cfg.CheckUnused(s.device)
-			s.isOnStandby = err != nil
-		}
-		h.mu.Unlock()
-		if err == nil {
-			return nil
-		}
-		if !backoff.Sleep(ctx, handoverInterval) {
-			return &Error{GPUNeeded, err.Error()}
-		}
-	}
-}
-
-// find returns the session that owns a device, or nil. A child on standby owns nothing.
+// find returns the session that owns a device, or nil.
 func (h *Host) find(device string) *session {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if s := h.children[device]; s != nil && !s.isOnStandby {
-		return s
-	}
-	return nil
+	return h.children[device]
 }
 
 // HasChild reports whether a child owns a device.
@@ -262,8 +212,8 @@ func (h *Host) SetPaused(device string, isPaused bool) {
 	}
 }
 
-// Stop ends the child on a device that a stage needs, unless it is on standby. It returns when the child has exited or
-// ctx ends. CheckUnused must already refuse the device.
+// Stop ends the child on a device that a stage needs. It returns when the child has exited or ctx ends.
+// CheckUnused must already refuse the device.
 func (h *Host) Stop(ctx context.Context, device string) {
 	s := h.find(device)
 	if s == nil {
@@ -277,16 +227,14 @@ func (h *Host) Stop(ctx context.Context, device string) {
 }
 
 // Running returns nil if no child owns a device. Otherwise it returns a channel that is closed when a child has
-// exited or has returned to standby.
+// exited.
 func (h *Host) Running() <-chan struct{} {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	for _, s := range h.children {
-		if !s.isOnStandby {
-			return h.vacated
-		}
+	if len(h.children) == 0 {
+		return nil
 	}
-	return nil
+	return h.vacated
 }
 
 // TakeUsage returns the use of a device by its child since the previous call, or nil if it has no child.

@@ -17,8 +17,6 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
-	"time"
 
 	"go.uber.org/goleak"
 )
@@ -77,7 +75,6 @@ type rig struct {
 	host        *Host
 	dir         string
 	isLoading   atomic.Bool
-	isStandby   bool // of the next streams
 	jobs, pins  atomic.Int32
 	gpuRequests chan struct{}
 }
@@ -131,7 +128,7 @@ func (r *rig) tryOpen(client, device string) (*peer, Code) {
 	fromAgent, output := io.Pipe()
 	ended := make(chan struct{})
 	stream := Stream{
-		Client: client, Device: device, IsStandby: r.isStandby, Input: input, Output: output, Accept: func() error { return nil },
+		Client: client, Device: device, Input: input, Output: output, Accept: func() error { return nil },
 	}
 	go func() {
 		defer close(ended)
@@ -282,87 +279,6 @@ func TestEachGPUHasOneOwner(t *testing.T) {
 	second.expectClosed(GPUNeeded)
 	r.expectRefusal("den", "0", Busy)
 	other.expectEcho(nil)
-}
-
-func TestStandby(t *testing.T) {
-	r := newRigWithChild(t)
-	r.isLoading.Store(true)
-	r.isStandby = true
-	r.expectRefusal("stranger", "0", NotAllowed)
-	p := r.open("den", "0")
-	r.host.Stop(t.Context(), "0")
-	p.expectEcho(nil)
-	if p.greeting.GPU.UUID != "GPU-0" || r.host.HasChild("0") || r.host.Running() != nil || len(r.gpuRequests) > 0 {
-		t.Errorf("a child on standby owns its GPU, or has the greeting %+v", p.greeting)
-	}
-	r.isLoading.Store(false)
-	p.expectEcho(nil)
-	r.expectRefusal("den", "0", Busy)
-	r.isLoading.Store(true)
-	r.host.Stop(t.Context(), "0")
-	p.expectClosed(GPUNeeded)
-}
-
-func TestReturnToStandby(t *testing.T) {
-	r := newRigWithChild(t)
-	p := r.open("den", "0")
-	report := func(fields ...string) {
-		t.Helper()
-		var frames []byte
-		for _, field := range fields {
-			frame, _ := encodeControl(map[string]any{"type": "usage", field: true})
-			frames = append(frames, frame...)
-		}
-		p.input.Write(encodeFrame("write", append(frames, encodeFrame("reported", nil)...)))
-		if _, text, _, err := readFrame(p.output); string(text) != "reported" {
-			t.Fatalf("the child has answered %q, %v", text, err)
-		}
-	}
-	vacated := r.host.Running()
-	report("is_on_standby")
-	<-vacated
-	r.host.Stop(t.Context(), "0")
-	if r.host.HasChild("0") || r.host.Running() != nil {
-		t.Error("a child that has released its models owns its GPU")
-	}
-	p.expectEcho(nil)
-	if !r.host.HasChild("0") {
-		t.Error("the client's next frame has not ended the standby")
-	}
-	report("is_on_standby", "is_working") // This job has passed the relay before the first report.
-	if !r.host.HasChild("0") {
-		t.Error("a working child is on standby")
-	}
-}
-
-func TestStandbyYields(t *testing.T) {
-	r := newRigWithChild(t)
-	r.isStandby = true
-	replaced, paused := r.open("den", "0"), r.open("den", "1")
-	r.isStandby = false
-	r.open("cellar", "0")
-	replaced.expectClosed(Replaced)
-	r.host.SetPaused("1", true)
-	paused.expectClosed(Paused)
-}
-
-func TestNoJobReachesAChildBesideAModel(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
-		r.isLoading.Store(true)
-		s := &session{device: "0", isOnStandby: true}
-		hello, job := encodeFrame("hello", nil), encodeFrame("job", nil)
-		var received bytes.Buffer
-		relayed := &relay{toChild: &received, beforeWork: func() error { return r.host.endStandby(t.Context(), s) }}
-		err := relayed.copyFromClient(bytes.NewReader(slices.Concat(hello, job)), func() {})
-		if reason, ok := errors.AsType[*Error](err); !ok || reason.Code != GPUNeeded || !bytes.Equal(received.Bytes(), hello) {
-			t.Errorf("the child has got %q, and the relay ends with %v", received.Bytes(), err)
-		}
-		time.AfterFunc(handoverTimeout/2, func() { r.isLoading.Store(false) })
-		if err := r.host.endStandby(t.Context(), s); err != nil || s.isOnStandby {
-			t.Errorf("the child stays on standby after the model has left: %v", err)
-		}
-	})
 }
 
 func TestPause(t *testing.T) {

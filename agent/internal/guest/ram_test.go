@@ -76,13 +76,11 @@ func TestLowRAMEndsAndRefusesChildren(t *testing.T) {
 	r := newRigWithChild(t)
 	isFull := simulateRAM(r.host)
 	serving := r.open("den", "0")
-	r.isStandby = true
-	waiting := r.open("den", "1")
+	other := r.open("den", "1")
 	isFull.Store(true)
 	r.expectRefusal("den", "2", LowRAM)
 	serving.expectClosed(LowRAM)
-	waiting.expectClosed(LowRAM)
-	r.isStandby = false
+	other.expectClosed(LowRAM)
 	r.expectRefusal("den", "0", LowRAM)
 	isFull.Store(false)
 	r.open("den", "0")

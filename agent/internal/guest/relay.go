@@ -26,8 +26,6 @@ var (
 type relay struct {
 	mu      sync.Mutex // held while a frame is written to toChild
 	toChild io.Writer
-	// beforeWork may be nil. It is called before each frame of the client but the first, which only lets the child start.
-	beforeWork func() error
 }
 
 // Write writes to the child. The caller holds r.mu.
@@ -55,18 +53,13 @@ func (r *relay) sendControl(message map[string]any) error {
 // the client's Read return.
 func (r *relay) copyFromClient(client io.Reader, onStall func()) error {
 	buffer := make([]byte, copyBytes)
-	for number := 1; ; number++ {
+	for {
 		h, err := readHeader(client)
 		if err != nil {
 			return err
 		}
 		if h.isControl {
 			return fmt.Errorf("%w: a client may not send control frames", errProtocol)
-		}
-		if number > 1 && r.beforeWork != nil {
-			if err := r.beforeWork(); err != nil {
-				return err
-			}
 		}
 		r.mu.Lock()
 		err = copyFrame(r, h, stallReader{client, onStall}, buffer)

@@ -22,8 +22,6 @@ import (
 type Stream struct {
 	Client string // name, as a coordinator has authenticated it
 	Device string
-	// IsStandby starts the child beside the agent's models. It takes the GPU with the client's second frame.
-	IsStandby bool
 	// Accept is called once the child has started, before anything is written to Output.
 	Accept func() error
 	// Input has the client's frames. Closing it must make a Read return.
@@ -41,8 +39,6 @@ type session struct {
 	released chan struct{}           // closed when the device is free again
 	needsGPU chan struct{}           // holds a token when Config.FreeGPU is due
 
-	isOnStandby bool // guarded by Host.mu
-
 	mu     sync.Mutex
 	usage  sharing.GuestUsage // since takeUsage
 	endJob func()             // nil while the child is not working
@@ -57,7 +53,7 @@ func (h *Host) Serve(ctx context.Context, stream Stream) error {
 	defer stop(nil)
 	s := &session{
 		host: h, cfg: &h.cfg, client: stream.Client, device: stream.Device, stop: stop,
-		released: make(chan struct{}), needsGPU: make(chan struct{}, 1), isOnStandby: stream.IsStandby,
+		released: make(chan struct{}), needsGPU: make(chan struct{}, 1),
 	}
 	gpu, err := h.acquire(ctx, s)
 	if err != nil {
@@ -86,13 +82,10 @@ func (h *Host) Serve(ctx context.Context, stream Stream) error {
 	}
 	defer p.stdout.Close()
 	defer context.AfterFunc(ctx, func() { _ = p.stdout.Close() })() // A wrapper's own child may keep the pipe open.
-	h.cfg.Log.Info("guest child started", "client", s.client, "device", s.device, "standby", stream.IsStandby)
+	h.cfg.Log.Info("guest child started", "client", s.client, "device", s.device)
 	go h.watchRAM(running, stop)
-	r := &relay{toChild: p.stdin, beforeWork: func() error { return h.endStandby(running, s) }}
-	if !stream.IsStandby {
-		s.requestGPU()
-	}
-	err = s.run(running, p, r, stream, map[string]any{
+	s.requestGPU()
+	err = s.run(running, p, &relay{toChild: p.stdin}, stream, map[string]any{
 		"type": "host", "scratch": scratch, "gpu": gpu, "secret_files": append([]string{}, h.cfg.SecretFiles...),
 		"allows_all_nodes": h.cfg.AllowsAllNodes, "kernel_cache": s.findKernelCache(),
 	})
@@ -158,7 +151,7 @@ func (s *session) run(ctx context.Context, p *process, r *relay, stream Stream, 
 		if message.Type == "find" {
 			return r.sendControl(map[string]any{"type": "paths", "paths": files.Find(message.Digests)})
 		}
-		s.applyUsage(ctx, message)
+		s.recordUsage(message.IsWorking, tensor.Bytes(message.GPUBytes))
 		return nil
 	})
 	if errors.Is(err, errProtocol) {
@@ -187,18 +180,6 @@ func (s *session) requestGPU() {
 	case s.needsGPU <- struct{}{}:
 	default:
 	}
-}
-
-// applyUsage follows a child's report. A job may have passed the relay before the child returned to standby, so work
-// also ends the standby.
-func (s *session) applyUsage(ctx context.Context, report childControl) {
-	switch {
-	case report.IsWorking:
-		s.stopAfter(s.host.endStandby(ctx, s))
-	case report.IsOnStandby:
-		s.host.beginStandby(s)
-	}
-	s.recordUsage(report.IsWorking, tensor.Bytes(report.GPUBytes))
 }
 
 // recordUsage counts a child's work and memory.

@@ -102,11 +102,7 @@ func (r *directRig) open(c *webClient, node string) (io.ReadWriter, string) {
 }
 
 func (r *directRig) openDevice(c *webClient, node, device string) (io.ReadWriter, string) {
-	return r.upgrade(c, "/v1/nodes/"+node+"/child?device="+device)
-}
-
-func (r *directRig) upgrade(c *webClient, route string) (io.ReadWriter, string) {
-	req := c.request(r.Context(), "GET", route, nil)
+	req := c.request(r.Context(), "GET", "/v1/nodes/"+node+"/child?device="+device, nil)
 	req.Header.Set("Connection", "Upgrade")
 	req.Header.Set("Upgrade", "distorch-child/1")
 	res, err := c.http.Transport.RoundTrip(req)
@@ -290,32 +286,6 @@ func TestKernelsOfGuestsEndWithTheConsentToAllNodes(t *testing.T) {
 			t.Errorf("with the consent %t, the greeting, its cache, the folder and the listing show %v", isAllowed, got)
 		}
 	}
-}
-
-func TestGuestOnStandbyLeavesTheModelsAlone(t *testing.T) {
-	r := newDirectRig(t, func(*config.Config, []byte) {})
-	spec := demoSpec()
-	spec["excludes"] = []string{"den"}
-	r.client.json("PUT", "/v1/deployments/demo", spec)
-	r.client.json("GET", "/v1/deployments/demo?wait=30s", nil)
-	stream, code := r.upgrade(r.client, "/v1/nodes/attic/standby-child?device=cpu")
-	if stream == nil {
-		t.Fatalf("attic refuses with %s", code)
-	}
-	readFrame(stream)
-	expectAnswer := func() {
-		t.Helper()
-		writeFrame(stream, map[string]any{"type": "find"}, 0)
-		if answer, _ := readFrame(stream); answer["type"] != "paths" {
-			t.Fatalf("the child answers with %v", answer)
-		}
-	}
-	expectAnswer()
-	await(t, r.conn, "the model on attic", ready)
-	r.client.json("POST", "/v1/free", map[string]any{"devices": []string{"attic/cpu"}, "free_memory": true})
-	expectAnswer()
-	r.client.json("PUT", "/v1/deployments/demo", spec)
-	r.expectClosed(stream, "gpu_needed")
 }
 
 // This test starts processes too.

@@ -81,10 +81,9 @@ func (CheckFilesResponse_State) EnumDescriptor() ([]byte, []int) {
 // GuestInput is a message to an agent. The first one has all fields but data, and all others have only data.
 type GuestInput struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Client        string                 `protobuf:"bytes,1,opt,name=client,proto3" json:"client,omitempty"`    // name, as the coordinator has authenticated it
-	Device        string                 `protobuf:"bytes,2,opt,name=device,proto3" json:"device,omitempty"`    // name
-	Data          []byte                 `protobuf:"bytes,3,opt,name=data,proto3" json:"data,omitempty"`        // the next bytes of the client's frames
-	Standby       bool                   `protobuf:"varint,4,opt,name=standby,proto3" json:"standby,omitempty"` // the child starts beside the agent's models, and takes the GPU with the client's second frame
+	Client        string                 `protobuf:"bytes,1,opt,name=client,proto3" json:"client,omitempty"` // name, as the coordinator has authenticated it
+	Device        string                 `protobuf:"bytes,2,opt,name=device,proto3" json:"device,omitempty"` // name
+	Data          []byte                 `protobuf:"bytes,3,opt,name=data,proto3" json:"data,omitempty"`     // the next bytes of the client's frames
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -138,13 +137,6 @@ func (x *GuestInput) GetData() []byte {
 		return x.Data
 	}
 	return nil
-}
-
-func (x *GuestInput) GetStandby() bool {
-	if x != nil {
-		return x.Standby
-	}
-	return false
 }
 
 // GuestOutput is a message from an agent. The first one is empty or has a refusal, and all others have data.
@@ -779,13 +771,12 @@ var File_distorch_v1_guests_proto protoreflect.FileDescriptor
 
 const file_distorch_v1_guests_proto_rawDesc = "" +
 	"\n" +
-	"\x18distorch/v1/guests.proto\x12\vdistorch.v1\x1a\x16distorch/v1/data.proto\"j\n" +
+	"\x18distorch/v1/guests.proto\x12\vdistorch.v1\x1a\x16distorch/v1/data.proto\"V\n" +
 	"\n" +
 	"GuestInput\x12\x16\n" +
 	"\x06client\x18\x01 \x01(\tR\x06client\x12\x16\n" +
 	"\x06device\x18\x02 \x01(\tR\x06device\x12\x12\n" +
-	"\x04data\x18\x03 \x01(\fR\x04data\x12\x18\n" +
-	"\astandby\x18\x04 \x01(\bR\astandby\"U\n" +
+	"\x04data\x18\x03 \x01(\fR\x04dataJ\x04\b\x04\x10\x05\"U\n" +
 	"\vGuestOutput\x12\x18\n" +
 	"\arefusal\x18\x01 \x01(\tR\arefusal\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12\x12\n" +
