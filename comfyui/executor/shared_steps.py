@@ -1,106 +1,78 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Shares the steps of a sampling between ComfyUI's own model and a partner's child."""
+"""Shares the steps of a sampling between ComfyUI's own model and its partners. Subclasses divide each step."""
 
 from __future__ import annotations
 
+import abc
 import json
 import logging
 import time
-from collections.abc import Callable
-from typing import Any, NamedTuple
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple, TypeVar
 
-import comfy.model_management
 import torch
 from comfy.patcher_extension import WrappersMP
 
 from ..cluster.endpoint import state as endpoint_state
 from ..comfy_internals.host import provenance
 from ..comfy_internals.host.call_cache import Call
-from ..gain import wording
-from ..node_outputs.calls import first_steps, keys, results, surroundings
+from ..node_outputs.calls import first_steps, keys, results
 from ..node_outputs.calls.description import NoKey
-from ..node_outputs.outputs import pack_files, replaced_code
 from ..node_outputs.outputs.tracer import Tracer
-from ..node_outputs.variables import labels
 from ..scheduler import events
-from ..scheduler.actions import Choice
-from ..scheduler.placement.division import Division, Partner, divide
-from ..scheduler.placement.routes import MIN_SHARED_SPEEDUP
+from ..scheduler.placement.division import Team
 from ..scheduler.reasons import Reason
 from ..shared_forward import steps
 from ..split_model.forwards.outcome import Outcome
-from ..split_model.sampling import rows
-from ..workers.job_data.preparation import JobData
-from ..workers.protocol import payload
 from .driver.dispatcher import Dispatcher
-from .job_reader import INTERRUPT_SECONDS
+from .partner_link import PartnerLink, Sampling, Unusable
 
 log = logging.getLogger("distorch")
 
+T = TypeVar("T")
 Outputs = list[torch.Tensor]  # One for each list of conditions.
 Record = Callable[[Call, first_steps.Run], Any]  # See ReferenceRecorder.handle.
 
 
-class Part(NamedTuple):
-    """The rows of a step that one GPU computes."""
+class Step(NamedTuple):
+    """A call of calc_cond_batch with the conditions and options that the sampling's key covers."""
 
-    conditions: list[int]  # Indexes into the step's lists of conditions.
-    images: slice
+    executor: Any
+    model: Any
+    conds: list[Any]
+    x: torch.Tensor
+    timestep: torch.Tensor
+    options: dict[str, Any]
+    names: list[str | None]  # Of the conditions, in the guider.
 
-    def select(self, listed: list[Any]) -> list[Any]:
-        return [each if index in self.conditions else None for index, each in enumerate(listed)]
-
-    def count_rows(self, x: torch.Tensor) -> int:
-        return len(self.conditions) * len(x[self.images])
-
-
-def divide_step(model: Any, conds: list[Any], images: int, percent: int) -> tuple[Part, Part] | None:
-    """Returns ComfyUI's part and the partner's, or None if no division is worth it."""
-    given = [index for index, listed in enumerate(conds) if listed]
-    by_images = divide(images, percent) if rows.are_uniform(conds) else Division(0, 1.0)
-    by_conditions = Division(0, 1.0) if rows.depend_on_padding(model, conds) else divide(len(given), percent)
-    if rows.count_hint_rows(conds) > images:  # ComfyUI may give each condition its own hints.
-        return None
-    if not given or max(by_images.speedup, by_conditions.speedup) < MIN_SHARED_SPEEDUP:
-        return None
-    if by_images.speedup >= by_conditions.speedup:
-        first = images - by_images.other_parts
-        return Part(given, slice(0, first)), Part(given, slice(first, None))
-    first = len(given) - by_conditions.other_parts
-    return Part(given[:first], slice(None)), Part(given[first:], slice(None))
+    def compute(self) -> Outputs:
+        outputs: Outputs = self.executor(self.model, self.conds, self.x, self.timestep, self.options)
+        return outputs
 
 
-class Unusable(Exception):
-    """Its text is a clause on why ComfyUI cannot use the partner's rows."""
-
-
-class SharedSampling:
+class SharedSampling(abc.ABC):
     """The call handler of one sampler's node. Only ComfyUI's execution thread uses it."""
 
-    def __init__(
-        self, dispatcher: Dispatcher, call_keys: keys.Keys, tracer: Tracer, node: str, partner: Partner
-    ) -> None:
-        self.partner = partner
+    def __init__(self, dispatcher: Dispatcher, call_keys: keys.Keys, tracer: Tracer, node: str, team: Team) -> None:
         self.is_divided = False  # At least one step was.
-        self.has_replaced_partner = False  # ComfyUI has computed some of the partner's rows.
-        # ComfyUI's numbers of conditions and images, if the partner has computed the other rows of the first step.
+        self.has_replaced_partner = False  # ComfyUI has computed some of its partners' part.
+        # ComfyUI's numbers of conditions and images, if a partner has computed the other rows of the first step.
         self.first_own_rows: tuple[int, int] | None = None
         self._dispatcher = dispatcher
         self._keys = call_keys
         self._tracer = tracer
         self._node = node
+        self._team = team
+        self._links: list[PartnerLink] = []
         self._call: Call
-        self._key: keys.Key
-        self._rounded: dict[str, list[torch.Tensor]]  # From before the sampler has begun.
         self._outcome: Outcome
         self._guider: Any  # It has the processed conditions while the sampler runs.
         self._options: Any  # See steps.identify_options.
-        self._job: JobData | None = None
-        self._has_joined = False  # The child's greeting has matched.
-        self._obstacle = ""
-        self._saved_seconds = 0.0  # ComfyUI would have needed these for the rows that it has sent.
+        self._has_ended = False  # The partners are dismissed.
+        self._whole_step_seconds = 0.0  # See events.SharingEnded.
+        self._saved_seconds = 0.0  # ComfyUI would have needed these for its partners' part.
         self._waited_seconds = 0.0
         self._step_count = 0
 
@@ -108,37 +80,68 @@ class SharedSampling:
         """Guidance nodes copy the model's options, which hold this object's wrapper."""
         return self
 
+    @property
+    def team(self) -> Team:
+        """A partner's greeting may have shown that it is not equal."""
+        return self._team._replace(partners=tuple(link.partner for link in self._links) or self._team.partners)
+
     def handle(self, call: Call, record: Record = lambda call, run: run(call)) -> Any:
         """record surrounds the sampling only after its description, because its wrapper would count as a patch."""
         if call.method != keys.SAMPLING or self.is_divided:
             return call.run()
+        self._has_ended = False
         try:
-            self._obstacle = self._describe(call)
-            if self._obstacle:
+            if not self._try(lambda: self._begin(call)):
                 return record(call, Call.run)
             self._outcome = Outcome()
             value = record(call, lambda recorded: steps.replace_sampler(recorded, self._sample).run())
         finally:
-            self._dispatcher.post(events.SharingEnded(self.partner, self._obstacle))
+            self._end(Unusable(""))
         if self.is_divided:
             self._show_outcome()
         return value
 
-    def _describe(self, call: Call) -> str:
+    @abc.abstractmethod
+    def _compute(self, step: Step) -> Outputs:
+        """Computes a step, whatever happens to the partners."""
+
+    def _find_obstacle(self, guider: Any) -> str:
         """Returns a clause if the sampling must not be shared."""
+        found = steps.find_obstacle(guider)
+        return Reason.COUPLED_ROWS(patch=found) if found else ""
+
+    def _begin(self, call: Call) -> bool:
         self._call = call
         try:
-            if found := steps.find_obstacle(call.args[0]):
-                return Reason.COUPLED_ROWS(patch=found)
-            self._dispatcher.post(events.SharingBegan(self._node, self.partner))
-            self._key = self._keys.compute(call)
-            self._rounded = results.read_rounded(call)
+            if not (obstacle := self._find_obstacle(call.args[0])):
+                self._dispatcher.post(events.SharingBegan(self._node, self._team))
+                sampling = Sampling(self._node, self._team, self._keys.compute(call), results.read_rounded(call))
         except NoKey as error:
-            return Reason.NO_KEY(cause=error)
+            obstacle = Reason.NO_KEY(cause=error)
         except Exception as error:  # Another pack's guider may have any attributes.
             log.debug("distorch: cannot share this sampling", exc_info=True)
-            return Reason.COUPLED_ROWS(patch=f"a guider that cannot be read ({type(error).__name__})")
-        return ""
+            obstacle = Reason.COUPLED_ROWS(patch=f"a guider that cannot be read ({type(error).__name__})")
+        if obstacle:
+            raise Unusable(obstacle)
+        self._links = [PartnerLink(self._dispatcher, self._tracer, sampling, each) for each in self._team.partners]
+        return True
+
+    def _end(self, cause: Unusable) -> None:
+        """Dismisses the partners once. The cause has no text if they have served to the end."""
+        if not self._has_ended:
+            self._has_ended = True
+            ended = events.SharingEnded(
+                self.team, str(cause), cause.culprit, self._whole_step_seconds, cause.has_other_model, cause.is_stale
+            )
+            self._dispatcher.post(ended)
+
+    def _try(self, action: Callable[[], T]) -> T | None:
+        """Returns None once the partners are unusable. That must not fail a prompt that ComfyUI can compute."""
+        try:
+            return None if self._has_ended else action()
+        except Unusable as error:
+            self._end(error)
+        return None
 
     def _sample(self, guider: Any, sigmas: torch.Tensor, extra_args: dict[str, Any], *args: Any) -> torch.Tensor:
         """Runs the user's sampler with a wrapper that is inside all others."""
@@ -166,140 +169,17 @@ class SharedSampling:
     ) -> Any:
         """The CALC_COND_BATCH wrapper. It shares only a call with the conditions and options that the key covers."""
         known = {id(listed): name for name, listed in self._guider.conds.items()}
+        step = Step(executor, model, conds, x_in, timestep, model_options, [known.get(id(each)) for each in conds])
         is_covered = model is self._guider.inner_model and all(id(listed) in known for listed in conds if listed)
         is_covered = is_covered and timestep.shape == x_in.shape[:1]
         is_covered = is_covered and steps.identify_options(model_options) == self._options
-        parts = divide_step(model, conds, len(x_in), self.partner.percent) if is_covered else None
-        if parts is None:
-            return executor(model, conds, x_in, timestep, model_options)
+        return self._compute(step) if is_covered else step.compute()
 
-        def compute(part: Part) -> Outputs:
-            outputs = executor(model, part.select(conds), x_in[part.images], timestep[part.images], model_options)
-            return [outputs[index] for index in part.conditions]
-
-        names = parts[1].select([known.get(id(listed)) for listed in conds])
-        sent = steps.Rows(conditions=names, x=x_in[parts[1].images], timestep=timestep[parts[1].images])
-        outputs = [torch.zeros_like(x_in) for _ in conds]
-        for part, computed in zip(parts, self._compute_parts(compute, *parts, sent, x_in)):
-            for index, output in zip(part.conditions, computed):
-                outputs[index][part.images] = output
-        return outputs
-
-    def _compute_parts(
-        self, compute: Callable[[Part], Outputs], own: Part, other: Part, sent: steps.Rows, x_in: torch.Tensor
-    ) -> tuple[Outputs, Outputs]:
-        self.is_divided = True
-        step_start = time.perf_counter()
-        is_sent = self._try(lambda: self._send(sent))
-        start = time.perf_counter()
-        own_outputs = compute(own)
-        other_outputs = None
-        if is_sent:
-            own_outputs[-1].flatten()[0].item()  # It waits for the GPU.
-            self._saved_seconds += (time.perf_counter() - start) * other.count_rows(x_in) / own.count_rows(x_in)
-            other_outputs = self._try(lambda: self._receive(sent["x"], len(other.conditions)))
-        shares = {wording.THIS_GPU: own.count_rows(x_in)}
-        if other_outputs is None:
-            self.has_replaced_partner = True
-            other_outputs = compute(other)
-            shares[wording.THIS_GPU] += other.count_rows(x_in)
-        else:
-            shares[self.partner.gpu] = other.count_rows(x_in)
-            if not self._step_count:
-                self.first_own_rows = len(own.conditions), len(x_in[own.images])
-        listed = [{"node_name": name, "share": count} for name, count in shares.items()]
-        self._outcome.record({"shares": json.dumps(listed)}, time.perf_counter() - step_start)
+    def _record_step(self, shares: Mapping[str, int], start: float) -> None:
+        """shares has each GPU's part. start is the step's, by time.perf_counter."""
+        listed = [{"node_name": name, "share": share} for name, share in shares.items()]
+        self._outcome.record({"shares": json.dumps(listed)}, time.perf_counter() - start)
         self._step_count += 1
-        return own_outputs, other_outputs
-
-    def _try(self, exchange: Callable[[], Any]) -> Any:
-        """Returns None once the partner has failed. That must not fail a prompt that ComfyUI can compute."""
-        if self._obstacle:
-            return None
-        try:
-            return exchange()
-        except comfy.model_management.InterruptProcessingException:
-            raise
-        except Unusable as error:
-            self._obstacle = str(error)
-        except Exception as error:  # Another PC may send anything.
-            log.debug("distorch: cannot use the rows of %s", self.partner.gpu, exc_info=True)
-            self._obstacle = Reason.ROWS_UNREADABLE(error=repr(error))
-        self._dispatcher.post(events.SharingEnded(self.partner, self._obstacle))
-        return None
-
-    def _send(self, sent: steps.Rows) -> bool:
-        """Returns False if the child is not ready for this step."""
-        if not self._has_joined:
-            if (answer := self._await_answer(None)) is None:
-                return False
-            self._compare(greeting := payload.decode(answer))
-            if greeting["runtime"] != steps.describe_runtime():
-                self.partner = self.partner._replace(is_equal=False)
-            self._has_joined = True
-        assert self._job is not None
-        self._job.rows.send(payload.encode(sent, "the rows of a step"))
-        self._dispatcher.post(events.JobActive(self._job.job.id))  # The child's silence begins only now.
-        return True
-
-    def _compare(self, greeting: steps.Greeting) -> None:
-        """Raises Unusable unless the child has the same model, conditions and code."""
-        if greeting["key"] != self._key.whole:
-            obstacle = Reason.OTHER_SAMPLING(difference="another model or conditioning")
-            self._dispatcher.post(events.SharingEnded(self.partner, obstacle, has_other_model=True))
-            raise Unusable(obstacle)
-        difference = surroundings.find_difference(self._key.surroundings, greeting["surroundings"])
-        if difference := difference or results.find_other_rounded(self._rounded, greeting["rounded"]):
-            raise Unusable(Reason.OTHER_SAMPLING(difference=difference))
-
-    def _receive(self, x: torch.Tensor, count: int) -> Outputs:
-        start = time.perf_counter()
-        answer = self._await_answer(start - self._waited_seconds)
-        self._waited_seconds += time.perf_counter() - start
-        decoded: steps.Answer = payload.decode(answer or b"")
-        if decoded["observed"] is not None:
-            self._compare_observed(decoded["observed"])
-        outputs = decoded["outputs"]
-        if [(output.shape, output.dtype) for output in outputs] != [(x.shape, x.dtype)] * count:
-            raise ValueError("the rows have another shape or type")
-        return outputs
-
-    def _compare_observed(self, observed: steps.Observed) -> None:
-        """Raises Unusable. The key covers only the code of the sampling, but a pack may have loaded the model."""
-        assert self._job is not None
-        for label, cause in replaced_code.explain_differences(self._tracer.code.describe(), observed["code"]).items():
-            is_unused = replaced_code.is_function(label) and label in observed["unused_code"]
-            if not is_unused and label not in surroundings.CALLERS:  # The key covers the arguments that those pass on.
-                obstacle = Reason.OTHER_SAMPLING(difference=f"used {cause}")
-                if replaced_code.is_function(label):  # Only an earlier job may have used it.
-                    self._dispatcher.post(events.SharingEnded(self.partner, obstacle, is_stale=True))
-                raise Unusable(obstacle)
-        if found := pack_files.find_mismatch(observed["files"], labels.list_installed_packs()):
-            obstacle = Reason.OTHER_SAMPLING(difference=f"looked for {found.describe(self.partner.gpu)}")
-            self._dispatcher.post(events.SharingEnded(self.partner, obstacle, is_stale=True))
-            raise Unusable(obstacle)
-        used = observed["variables"]
-        if label := used["changed"] or self._tracer.variables.find_difference(used, None, self._job.job.is_guest):
-            raise Unusable(Reason.OTHER_SAMPLING(difference=f"another value of the variable {labels.show(label)}"))
-
-    def _await_answer(self, waiting_since: float | None) -> bytes | None:
-        """Returns None if the core lets a step begin without the child. waiting_since is None before the first rows."""
-        seconds = 0.0
-        while (answer := self._job.rows.await_answer(seconds) if self._job else None) is None:
-            comfy.model_management.throw_exception_if_processing_interrupted()
-            question = events.RowsMissing(self._node, self.partner)
-            if waiting_since is not None:
-                question = events.RowsMissing(
-                    self._node, self.partner, self._saved_seconds, time.perf_counter() - waiting_since
-                )
-            decision = self._dispatcher.decide(question, 0.0 if self._job else INTERRUPT_SECONDS)
-            self._job = self._dispatcher.effects.jobs.get(decision.job.id) if decision.job else None
-            if decision.choice is not Choice.WAIT and waiting_since is None:
-                return self._job.rows.await_answer(0.0) if self._job else None
-            if decision.choice is not Choice.WAIT:
-                raise Unusable(decision.reason)
-            seconds = INTERRUPT_SECONDS
-        return answer
 
     def _show_outcome(self) -> None:
         endpoint_state.cluster.last_image = self._outcome.finish("", {}, self._step_count)

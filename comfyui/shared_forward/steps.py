@@ -17,6 +17,7 @@ from ..comfy_internals.host import speed
 from ..comfy_internals.host.call_cache import Call
 from ..node_outputs.calls import keys, model_state, surroundings
 from ..node_outputs.variables.usage import Usage
+from .exchange import Address
 
 OPTIONS = ("model_options", "transformer_options")
 # These options run outside the model call. So do all that begin with "sampler_", except for the next one.
@@ -47,12 +48,27 @@ class Greeting(TypedDict):
     rounded: dict[str, list[torch.Tensor]]
 
 
+class Invitation(TypedDict):
+    """It precedes the steps that are divided by tokens. The child opens the exchange, and sends an empty Answer."""
+
+    address: Address
+    rank: int
+    shares: list[int]
+
+
 class Rows(TypedDict):
     """The arguments of one call of calc_cond_batch. The child replies with an Answer."""
 
     conditions: list[str | None]  # Their names in the guider.
     x: torch.Tensor
     timestep: torch.Tensor
+
+
+class TokenStep(Rows):
+    """A call that all members make. Its Answer has no outputs, because ComfyUI has gathered them."""
+
+    free_bytes: int  # See Member.dividing.
+    block_kinds: list[int]  # They are empty unless this step has the block check.
 
 
 class Observed(TypedDict):
@@ -66,7 +82,7 @@ class Observed(TypedDict):
 
 class Answer(TypedDict):
     outputs: list[torch.Tensor]  # One for each named condition.
-    observed: Observed | None  # Only the first answer has it.
+    observed: Observed | None  # Only the answer to the first step has it.
 
 
 class _Sampler(NamedTuple):

@@ -27,7 +27,8 @@ from ..driver.dispatcher import Dispatcher
 from ..early_inputs import EarlyInputs
 from ..job_reader import INTERRUPT_SECONDS
 from ..running import RunningPrompt
-from ..shared_steps import SharedSampling
+from ..shared_rows import SharedRows
+from ..shared_tokens import SharedTokens
 from ..substituter import Substituter
 from .adopted_job import AdoptedJob
 from .alone import Alone
@@ -79,8 +80,10 @@ class WayChooser:
         placement = placed.placement
         if placement is None:
             samplings = {
-                node: SharedSampling(dispatcher, self._keys, self._tracer, node, partner)
-                for node, partner in placed.partners
+                node: (SharedTokens if team.divides_tokens else SharedRows)(
+                    dispatcher, self._keys, self._tracer, node, team
+                )
+                for node, team in placed.teams
             }
             return SharedForward(dispatcher, running, samplings) if samplings else Alone(dispatcher, running)
         if placement.keeps_loaders:

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""ComfyUI computes a prompt with its own models, and a partner's worker computes some rows of each step."""
+"""ComfyUI computes a prompt with its own models, and its partners' workers compute a part of each step."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ from .way import FindOutputs, Way
 
 
 class SharedForward(Way):
-    """A partner's failure needs no restart, because ComfyUI then computes that partner's rows."""
+    """A partner's failure needs no restart, because ComfyUI then computes that partner's part."""
 
     def __init__(self, dispatcher: Dispatcher, running: RunningPrompt, samplings: Mapping[str, SharedSampling]) -> None:
-        """samplings has each sampler with a partner."""
+        """samplings has each sampler with a team."""
         super().__init__(dispatcher, running)
         self._samplings = samplings
         self._counter = Counter(is_on=False)
@@ -36,7 +36,8 @@ class SharedForward(Way):
     def begin(self) -> None:
         self._counter = Counter.begin(self._dispatcher, self._item)
         self._dispatcher.post(events.TurnPlaced())
-        self._running.partners.update(sampling.partner.gpu for sampling in self._samplings.values())
+        teams = [sampling.team for sampling in self._samplings.values()]
+        self._running.partners.update(partner.gpu for team in teams for partner in team.partners)
         self._reference = ReferenceRecorder.begin(self._dispatcher, self._running, is_shared=True)
 
     async def run_node(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
@@ -54,7 +55,7 @@ class SharedForward(Way):
         sampling = self._samplings.get(sampler)
         if sampling is None or not sampling.is_divided:
             return events.SamplingEnded(sampler, HERE, Engine.COMFYUI)
-        return events.SamplingEnded(sampler, HERE, Engine.COMFYUI, sampling.partner, sampling.has_replaced_partner)
+        return events.SamplingEnded(sampler, HERE, Engine.COMFYUI, sampling.team, sampling.has_replaced_partner)
 
     def list_remote_nodes(self) -> Collection[str]:
         return self._samplings.keys()

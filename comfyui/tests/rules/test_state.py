@@ -27,6 +27,7 @@ EXCEPTIONS = {
         "executor/driver/remote_loras.py:_IS_LOADING",
         "workers/running/adapter.py:_own_flight",
         "executor/counting.py:_COUNTER",
+        "shared_forward/tokens.py:_ACTIVE",
         "split_model/models/vae_batches.py:_thread",
         "split_model/recording/api.py:recorder.thread.recorder",
         "split_model/recording/loading.py:_thread",

@@ -32,7 +32,7 @@ from ...node_outputs.variables.watch import Observation, VariableWatch
 from ...prompts import graph
 from ...prompts.sockets import WEIGHT_TYPES
 from ...scheduler.queued import Inputs, Outputs
-from ...shared_forward import row_server
+from ...shared_forward import step_server
 from ..hardware import memory
 from ..job_data import answers
 from ..job_data.readiness_job import TestKernels
@@ -313,8 +313,9 @@ class OutputRecorder:
                 key = self._keys.compute(call)
                 code = self._tracer.code
                 read_files = self._read_rows_files
-                row_server.serve(
-                    call, key, exchange, check, self._variables, code, self.unused, read_files, job["warms_up"]
+                warms_up = job["warms_up"]
+                step_server.serve(
+                    call, key, exchange, check, self._variables, code, self.unused, read_files, warms_up, self._is_guest
                 )
         calling = self._direct.calling(call.method, traced_options)
         with self.steps.sending(job["id"], run.node) as send_step, calling:

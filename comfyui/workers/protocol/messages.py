@@ -76,7 +76,7 @@ class JobRequest(TypedDict):
     final: list[str]  # The nodes whose outputs the job does not need.
     saving: list[str]  # The nodes that may save into the scratch folder.
     unexpandable: list[str]
-    serves_rows: bool  # It computes rows of ComfyUI's steps instead of its sampling. See shared_forward/row_server.py.
+    serves_rows: bool  # It computes rows of ComfyUI's steps instead of its sampling. See shared_forward/step_server.py.
     warms_up: bool  # It first makes a forward of its own, because its model is not loaded.
     tries_steps: bool  # It sends the first steps of each node's first sampling. See calls/first_steps.py.
     source_files: dict[str, str]  # The digests of the sender's ComfyUI, for a guest with another version.

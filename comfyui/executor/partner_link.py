@@ -1,0 +1,158 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""ComfyUI's messages to and from one partner's worker during a shared sampling."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import time
+from collections.abc import Iterator
+from typing import NamedTuple
+
+import comfy.model_management
+import torch
+
+from ..node_outputs.calls import keys, results, surroundings
+from ..node_outputs.outputs import pack_files, replaced_code
+from ..node_outputs.outputs.tracer import Tracer
+from ..node_outputs.variables import labels
+from ..scheduler import events
+from ..scheduler.actions import Choice, Decision
+from ..scheduler.placement.division import Partner, Team
+from ..scheduler.reasons import Reason
+from ..shared_forward import steps
+from ..workers.job_data.preparation import JobData
+from ..workers.protocol import payload
+from .driver.dispatcher import Dispatcher
+from .job_reader import INTERRUPT_SECONDS
+
+log = logging.getLogger("distorch")
+
+
+class Unusable(Exception):
+    """Its text is a clause on why ComfyUI cannot use its partners. See events.SharingEnded for its attributes."""
+
+    def __init__(
+        self, clause: str, culprit: Partner | None = None, has_other_model: bool = False, is_stale: bool = False
+    ) -> None:
+        super().__init__(clause)
+        self.culprit = culprit
+        self.has_other_model = has_other_model
+        self.is_stale = is_stale
+
+
+class Sampling(NamedTuple):
+    """ComfyUI's own sampling, which each partner's must equal."""
+
+    node: str
+    team: Team
+    key: keys.Key
+    rounded: dict[str, list[torch.Tensor]]  # From before the sampler has begun.
+
+
+class PartnerLink:
+    """Only ComfyUI's execution thread uses it. Its methods raise Unusable."""
+
+    def __init__(self, dispatcher: Dispatcher, tracer: Tracer, sampling: Sampling, partner: Partner) -> None:
+        self.partner = partner
+        self._dispatcher = dispatcher
+        self._tracer = tracer
+        self._sampling = sampling
+        self._job: JobData | None = None
+        self._has_joined = False  # The worker's greeting has matched.
+
+    def join(self) -> bool:
+        """Returns False if the core lets this step begin without the worker."""
+        seconds = 0.0
+        while not self._has_joined:
+            if (answer := self._poll(seconds)) is None:
+                if self._ask(None, 0.0).choice is Choice.WAIT:
+                    seconds = INTERRUPT_SECONDS
+                    continue
+                if (answer := self._poll(0.0)) is None:
+                    return False
+            with self._reading():
+                self._compare(payload.decode(answer))
+            self._has_joined = True
+        return True
+
+    def send(self, message: steps.Rows | steps.Invitation) -> None:
+        assert self._job is not None
+        with self._reading():
+            self._job.rows.send(payload.encode(message, "the inputs of a step"))
+        self.note_progress()  # The worker's silence begins only now.
+
+    def note_progress(self) -> None:
+        assert self._job is not None
+        self._dispatcher.post(events.JobActive(self._job.job.id))
+
+    def receive(self, saved_seconds: float, waited_seconds: float) -> list[torch.Tensor]:
+        """Returns the outputs of the worker's answer. The seconds are those of events.RowsMissing, before this call."""
+        start = time.perf_counter()
+        seconds = 0.0
+        while (answer := self._poll(seconds)) is None:
+            self.confirm_wait(saved_seconds, waited_seconds + time.perf_counter() - start)
+            seconds = INTERRUPT_SECONDS
+        with self._reading():
+            decoded: steps.Answer = payload.decode(answer)
+            if decoded["observed"] is not None:
+                self._compare_observed(decoded["observed"])
+            return list(decoded["outputs"])
+
+    def confirm_wait(self, saved_seconds: float, waited_seconds: float) -> None:
+        """Returns only if the worker is still worth waiting for."""
+        decision = self._ask(saved_seconds, waited_seconds)
+        if decision.choice is not Choice.WAIT:
+            raise Unusable(decision.reason, self.partner)
+
+    def _poll(self, seconds: float) -> bytes | None:
+        return self._job.rows.await_answer(seconds) if self._job else None
+
+    def _ask(self, saved_seconds: float | None, waited_seconds: float) -> Decision:
+        comfy.model_management.throw_exception_if_processing_interrupted()
+        question = events.RowsMissing(
+            self._sampling.node, self._sampling.team, self.partner, saved_seconds, waited_seconds
+        )
+        decision = self._dispatcher.decide(question, 0.0 if self._job else INTERRUPT_SECONDS)
+        self._job = self._dispatcher.effects.jobs.get(decision.job.id) if decision.job else None
+        return decision
+
+    @contextlib.contextmanager
+    def _reading(self) -> Iterator[None]:
+        try:
+            yield
+        except Unusable:
+            raise
+        except Exception as error:  # Another PC may send anything.
+            log.debug("distorch: cannot use the answer of %s", self.partner.gpu, exc_info=True)
+            raise Unusable(Reason.ROWS_UNREADABLE(error=repr(error)), self.partner) from None
+
+    def _refuse(self, difference: str, has_other_model: bool = False, is_stale: bool = False) -> Unusable:
+        return Unusable(Reason.OTHER_SAMPLING(difference=difference), self.partner, has_other_model, is_stale)
+
+    def _compare(self, greeting: steps.Greeting) -> None:
+        """The worker must have the same model, conditions and code."""
+        key = self._sampling.key
+        if greeting["key"] != key.whole:
+            raise self._refuse("another model or conditioning", has_other_model=True)
+        difference = surroundings.find_difference(key.surroundings, greeting["surroundings"])
+        if difference := difference or results.find_other_rounded(self._sampling.rounded, greeting["rounded"]):
+            raise self._refuse(difference)
+        if greeting["runtime"] != steps.describe_runtime():
+            self.partner = self.partner._replace(is_equal=False)
+
+    def _compare_observed(self, observed: steps.Observed) -> None:
+        """The key covers only the code of the sampling, but a pack may have loaded the model."""
+        assert self._job is not None
+        for label, cause in replaced_code.explain_differences(self._tracer.code.describe(), observed["code"]).items():
+            is_unused = replaced_code.is_function(label) and label in observed["unused_code"]
+            if not is_unused and label not in surroundings.CALLERS:  # The key covers the arguments that those pass on.
+                # Only an earlier job may have used a function.
+                raise self._refuse(f"used {cause}", is_stale=replaced_code.is_function(label))
+        if found := pack_files.find_mismatch(observed["files"], labels.list_installed_packs()):
+            raise self._refuse(f"looked for {found.describe(self.partner.gpu)}", is_stale=True)
+        used = observed["variables"]
+        if label := used["changed"] or self._tracer.variables.find_difference(used, None, self._job.job.is_guest):
+            raise self._refuse(f"another value of the variable {labels.show(label)}")

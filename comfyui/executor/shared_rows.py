@@ -1,0 +1,110 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Divides each step by its rows, which are its conditions or its images, between ComfyUI and one partner."""
+
+from __future__ import annotations
+
+import time
+from typing import Any, NamedTuple
+
+import torch
+
+from ..gain import wording
+from ..scheduler.placement.division import Division, divide
+from ..scheduler.placement.routes import MIN_SHARED_SPEEDUP
+from ..scheduler.reasons import Reason
+from ..shared_forward import steps
+from ..split_model.sampling import rows
+from .partner_link import Unusable
+from .shared_steps import Outputs, SharedSampling, Step
+
+
+class Part(NamedTuple):
+    """The rows of a step that one GPU computes."""
+
+    conditions: list[int]  # Indexes into the step's lists of conditions.
+    images: slice
+
+    def select(self, listed: list[Any]) -> list[Any]:
+        return [each if index in self.conditions else None for index, each in enumerate(listed)]
+
+    def count_rows(self, x: torch.Tensor) -> int:
+        return len(self.conditions) * len(x[self.images])
+
+
+def divide_step(model: Any, conds: list[Any], images: int, percent: int) -> tuple[Part, Part] | None:
+    """Returns ComfyUI's part and the partner's, or None if no division is worth it."""
+    given = [index for index, listed in enumerate(conds) if listed]
+    by_images = divide(images, percent) if rows.are_uniform(conds) else Division(0, 1.0)
+    by_conditions = Division(0, 1.0) if rows.depend_on_padding(model, conds) else divide(len(given), percent)
+    if rows.count_hint_rows(conds) > images:  # ComfyUI may give each condition its own hints.
+        return None
+    if not given or max(by_images.speedup, by_conditions.speedup) < MIN_SHARED_SPEEDUP:
+        return None
+    if by_images.speedup >= by_conditions.speedup:
+        first = images - by_images.other_parts
+        return Part(given, slice(0, first)), Part(given, slice(first, None))
+    first = len(given) - by_conditions.other_parts
+    return Part(given[:first], slice(None)), Part(given[first:], slice(None))
+
+
+def _compute_part(step: Step, part: Part) -> Outputs:
+    outputs = step._replace(
+        conds=part.select(step.conds), x=step.x[part.images], timestep=step.timestep[part.images]
+    ).compute()
+    return [outputs[index] for index in part.conditions]
+
+
+class SharedRows(SharedSampling):
+    """ComfyUI divides a step in the same way if it must compute the partner's rows too, so the rounding stays."""
+
+    def _compute(self, step: Step) -> Outputs:
+        parts = divide_step(step.model, step.conds, len(step.x), self._links[0].partner.percent)
+        if parts is None:
+            return step.compute()
+        outputs = [torch.zeros_like(step.x) for _ in step.conds]
+        for part, computed in zip(parts, self._compute_parts(step, *parts)):
+            for index, output in zip(part.conditions, computed):
+                outputs[index][part.images] = output
+        return outputs
+
+    def _compute_parts(self, step: Step, own: Part, other: Part) -> tuple[Outputs, Outputs]:
+        self.is_divided = True
+        x = step.x
+        step_start = time.perf_counter()
+        sent = steps.Rows(conditions=other.select(step.names), x=x[other.images], timestep=step.timestep[other.images])
+        is_sent = self._try(lambda: self._send(sent))
+        start = time.perf_counter()
+        own_outputs = _compute_part(step, own)
+        other_outputs = None
+        if is_sent:
+            own_outputs[-1].flatten()[0].item()  # It waits for the GPU.
+            self._saved_seconds += (time.perf_counter() - start) * other.count_rows(x) / own.count_rows(x)
+            other_outputs = self._try(lambda: self._receive(sent["x"], len(other.conditions)))
+        shares = {wording.THIS_GPU: own.count_rows(x)}
+        if other_outputs is None:
+            self.has_replaced_partner = True
+            other_outputs = _compute_part(step, other)
+            shares[wording.THIS_GPU] += other.count_rows(x)
+        else:
+            shares[self._links[0].partner.gpu] = other.count_rows(x)
+            if not self._step_count:
+                self.first_own_rows = len(own.conditions), len(x[own.images])
+        self._record_step(shares, step_start)
+        return own_outputs, other_outputs
+
+    def _send(self, sent: steps.Rows) -> bool:
+        """Returns False if the worker is not ready for this step."""
+        if has_joined := self._links[0].join():
+            self._links[0].send(sent)
+        return has_joined
+
+    def _receive(self, x: torch.Tensor, count: int) -> Outputs:
+        start = time.perf_counter()
+        outputs = self._links[0].receive(self._saved_seconds, self._waited_seconds)
+        self._waited_seconds += time.perf_counter() - start
+        found = [(each.shape, each.dtype) if isinstance(each, torch.Tensor) else None for each in outputs]
+        if found != [(x.shape, x.dtype)] * count:
+            raise Unusable(Reason.ROWS_UNREADABLE(error="the rows have another shape or type"), self._links[0].partner)
+        return outputs

@@ -1,0 +1,170 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Divides each forward by its tokens, between ComfyUI and up to three children."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import time
+from collections.abc import Hashable, Iterator
+from typing import Any
+
+import comfy.model_management
+
+from ..comfy_internals.host import speed
+from ..gain import wording
+from ..scheduler.reasons import Reason
+from ..shared_forward import block_check, blocks, exchange, state, steps
+from ..shared_forward.block_check import BlockCheck, TooSlow
+from ..shared_forward.exchange import Exchange, MemberLost
+from ..shared_forward.member import Member
+from ..shared_forward.tokens import Refused
+from .partner_link import Unusable
+from .shared_steps import Outputs, SharedSampling, Step
+
+log = logging.getLogger("distorch")
+
+# In its first step, a child loads weights and may compile kernels. ComfyUI waits for it as if it saved so much.
+FIRST_STEP_SECONDS = 30.0
+MAX_ERROR_CHARACTERS = 200
+
+
+class SharedTokens(SharedSampling):
+    """After any failure, ComfyUI computes the failed step and all later ones whole."""
+
+    _exchange: Exchange | None = None
+    _member: Member | None = None
+    _descriptions: tuple[Hashable, ...] = ()  # See blocks.describe_blocks.
+    _forward_seconds = 0.0  # ComfyUI's time for a whole forward, from the block check.
+    _late_rank = 1  # Of the child that ComfyUI has last waited for.
+
+    def _find_obstacle(self, guider: Any) -> str:
+        if obstacle := super()._find_obstacle(guider):
+            return obstacle
+        options = getattr(guider, "model_options", guider.model_patcher.model_options)["transformer_options"]
+        cause = blocks.find_obstacle(guider.model_patcher.model.diffusion_model, options)
+        return Reason.TOKENS_REFUSED(cause=cause) if cause else ""
+
+    def _end(self, cause: Unusable) -> None:
+        if self._exchange is not None:
+            self._exchange.close()
+        self._exchange = None
+        self._member = None
+        super()._end(cause)
+
+    def _compute(self, step: Step) -> Outputs:
+        if not any(step.conds):
+            return step.compute()
+        outputs = self._try(lambda: self._divide(step))
+        if outputs is None:
+            self.has_replaced_partner = True
+            start = time.perf_counter()
+            outputs = step.compute()
+            self._record_step({wording.THIS_GPU: 100}, start)
+        return outputs
+
+    def _divide(self, step: Step) -> Outputs | None:
+        """Returns None if a child is not ready for this step."""
+        if self.is_divided:
+            self._links[self._late_rank - 1].confirm_wait(self._saved_seconds, self._waited_seconds)
+        if not all(link.join() for link in self._links):
+            return None
+        start = time.perf_counter()
+        with self._explaining():
+            self._member = self._member or self._invite()
+            outputs = self._compute_together(self._member, step)
+        self._count_gain(self._member.forward_seconds)
+        self.is_divided = True
+        names = (wording.THIS_GPU, *(link.partner.gpu for link in self._links))
+        self._record_step(dict(zip(names, self._team.list_shares())), start)
+        return outputs
+
+    def _invite(self) -> Member:
+        patcher = self._guider.model_patcher
+        shares = list(self._team.list_shares())
+        address = exchange.make_address(len(shares))
+        try:
+            for rank, link in enumerate(self._links, 1):
+                link.send(steps.Invitation(address=address, rank=rank, shares=shares))
+            self._descriptions = blocks.describe_blocks(patcher.model.diffusion_model)
+            self._await_answers()
+            self._exchange = Exchange(address, 0, patcher.load_device, self._on_wait)
+        finally:
+            exchange.unlink(address)
+        return Member(patcher, self._exchange, shares)
+
+    def _compute_together(self, member: Member, step: Step) -> Outputs:
+        combination = self._describe_combination(step)
+        self._forward_seconds = state.checked_combinations.get(combination, 0.0)
+        kinds = [] if self._forward_seconds else block_check.number_kinds(self._descriptions)
+        check = BlockCheck(kinds) if kinds else None
+        free_bytes = int(self._guider.model_patcher.get_free_memory(step.x.device))
+        sent = steps.TokenStep(
+            conditions=step.names, x=step.x, timestep=step.timestep, free_bytes=free_bytes, block_kinds=kinds
+        )
+        for link in self._links:
+            link.send(sent)
+        with member.dividing(free_bytes, check):
+            outputs = step.compute()
+        self._await_answers()  # A child may still report a denied action, a failed kernel or another variable.
+        if check is not None and member.forward_seconds:
+            check.judge()
+            self._forward_seconds = state.checked_combinations[combination] = check.whole_seconds
+        if not member.forward_seconds and not self.is_divided:
+            raise Refused("none of its blocks gets enough tokens")
+        return outputs
+
+    def _describe_combination(self, step: Step) -> Hashable:
+        """Returns the facts on which a block check depends. A text's length and a LoRA's values are not among them."""
+        given = [each for listed in step.conds for each in listed or ()]
+        inputs = frozenset(name for each in given for name in (*each["model_conds"], *each.keys() & {"control", "area"}))
+        kernel = speed.override_name(step.options["transformer_options"].get(speed.OVERRIDE))
+        dtype = step.model.get_dtype(), step.model.manual_cast_dtype
+        return self._descriptions, dtype, kernel, tuple(step.x.shape), len(given), inputs, self._team
+
+    def _count_gain(self, forward_seconds: list[float]) -> None:
+        """Each second beyond ComfyUI's share of a whole forward counts as waiting, except in the first step."""
+        whole_seconds = self._whole_step_seconds = self._forward_seconds * len(forward_seconds)
+        own_seconds = whole_seconds * self._team.list_shares()[0] / 100
+        self._saved_seconds += whole_seconds - own_seconds
+        if self.is_divided:
+            self._waited_seconds += max(0.0, sum(forward_seconds) - own_seconds)
+
+    def _find_saving(self) -> float:
+        """Returns the seconds that the partners will have saved after this step."""
+        return self._saved_seconds + self._whole_step_seconds / 2 if self.is_divided else FIRST_STEP_SECONDS
+
+    def _await_answers(self) -> None:
+        for link in self._links:
+            link.receive(self._find_saving(), self._waited_seconds)
+
+    def _on_wait(self, rank: int, seconds: float) -> None:
+        self._late_rank = rank
+        link = self._links[rank - 1]
+        if seconds < 2 * exchange.REPORT_SECONDS:  # It has reached the previous exchange.
+            link.note_progress()
+        link.confirm_wait(self._find_saving(), self._waited_seconds + seconds)
+
+    @contextlib.contextmanager
+    def _explaining(self) -> Iterator[None]:
+        """Turns each failure of a divided step into Unusable. An error of the model itself recurs in the whole step."""
+        try:
+            yield
+        except (Unusable, comfy.model_management.InterruptProcessingException):
+            raise
+        except TooSlow:
+            raise Unusable(Reason.TOKENS_TOO_SLOW()) from None
+        except Refused as error:
+            raise Unusable(Reason.TOKENS_REFUSED(cause=error)) from None
+        except MemberLost as error:
+            link = self._links[error.rank - 1]
+            if error.has_stopped:
+                link.receive(self._find_saving(), self._waited_seconds)  # It raises the error of that child's job.
+            cause = f"{link.partner.gpu} computes it with other operations or types"
+            raise Unusable(Reason.TOKENS_REFUSED(cause=cause), link.partner) from None
+        except Exception as error:
+            log.debug("distorch: a divided step has failed", exc_info=True)
+            text = str(error).partition("\n")[0][:MAX_ERROR_CHARACTERS]
+            raise Unusable(Reason.TOKENS_REFUSED(cause=f"that fails with {type(error).__name__}: {text}")) from None

@@ -1,0 +1,128 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Computes one block of each kind both divided and whole. That shows whether a division is right, and faster."""
+
+from __future__ import annotations
+
+import collections
+import time
+from collections.abc import Callable, Hashable, Sequence
+from typing import Any
+
+import torch
+from torch.utils._pytree import tree_leaves, tree_map_only
+
+from . import tokens
+from .tokens import Refused
+
+MAX_ERROR = 0.01  # Of a block's result, relative to its L2 norm. Rounding to bfloat16 changes about 0.003.
+MIN_SPEEDUP = 1.1
+CHUNK_ELEMENTS = 1 << 22  # The comparison converts so many values at once.
+
+Call = tuple[tuple[Any, ...], dict[str, Any]]
+
+
+class TooSlow(Exception):
+    """The divided blocks are not clearly faster than whole ones."""
+
+
+def number_kinds(descriptions: Sequence[Hashable]) -> list[int]:
+    """Returns a number for each block, which is equal for equal descriptions."""
+    numbers: dict[Hashable, int] = {}
+    return [numbers.setdefault(description, len(numbers)) for description in descriptions]
+
+
+def measure_error(got: Any, expected: Any) -> float:
+    """Returns the largest relative L2 error of any tensor. It is NaN if a value is not finite."""
+    errors = [torch.zeros(())]
+    for first, second in zip(tree_leaves(got), tree_leaves(expected), strict=True):
+        if isinstance(second, torch.Tensor) and second.numel():
+            chunks = zip(first.flatten().split(CHUNK_ELEMENTS), second.flatten().split(CHUNK_ELEMENTS), strict=True)
+            norms = [torch.stack([(a.float() - b.float()).norm(), b.float().norm()]) for a, b in chunks]
+            difference, size = torch.stack(norms).cpu().norm(dim=0)
+            errors.append(difference / size.clamp(min=1e-30))
+    return float(torch.stack(errors).max())
+
+
+def _copy(call: Call) -> Call:
+    """A block may change its inputs."""
+    copied: Call = tree_map_only(torch.Tensor, torch.clone, call)
+    return copied
+
+
+class BlockCheck:
+    """It follows one step in each member. Only ComfyUI, which has rank 0, computes whole blocks and judges."""
+
+    def __init__(self, kinds: Sequence[int]) -> None:
+        """kinds has ComfyUI's result of number_kinds."""
+        self._kinds = kinds
+        self._counts = collections.Counter(kinds)
+        self._checked: set[Hashable] = set()
+        self._whole_seconds: dict[int, float] = {}  # By kind, for all its blocks.
+        self._divided_seconds: dict[int, float] = {}
+
+    @property
+    def whole_seconds(self) -> float:
+        """The time of the divided blocks of one forward, if ComfyUI computes them alone."""
+        return sum(self._whole_seconds.values())
+
+    def run(self, index: int, forward: Callable[..., Any], call: Call) -> Any:
+        """Returns the divided result of a block. Raises Refused or TooSlow."""
+        kind = self._kinds[index]
+        name = (kind, *(leaf.ndim for leaf in tree_leaves(call) if torch.is_tensor(leaf)))
+        if name not in self._checked:
+            self._checked.add(name)
+            return self._check(kind, forward, call)
+        return forward(*call[0], **call[1])
+
+    def judge(self) -> None:
+        """Raises TooSlow."""
+        if self.whole_seconds < MIN_SPEEDUP * sum(self._divided_seconds.values()):
+            raise TooSlow
+
+    def _check(self, kind: int, forward: Callable[..., Any], call: Call) -> Any:
+        """The first run loads the block's weights, so only the later ones are timed."""
+        group = tokens.require_group()
+        inputs = _copy(call)
+        result = forward(*call[0], **call[1])
+        if not any(isinstance(leaf, torch.Tensor) for leaf in tree_leaves(result)):
+            raise Refused("its blocks return no tensor")
+        whole_inputs, gathered = tokens.gather((inputs, result))
+        whole_seconds = 0.0
+        if group.rank == 0:
+            expected, whole_seconds = self._time(forward, whole_inputs)
+            if not (error := measure_error(gathered, expected)) <= MAX_ERROR:
+                raise Refused(f"a divided block differs from the whole one by {error:.1%}")
+            del expected
+        del gathered
+        _, divided_seconds = self._time(forward, inputs, is_shared=True)
+        if group.exchange.broadcast(whole_seconds < MIN_SPEEDUP * divided_seconds):  # It may have been disturbed.
+            divided_seconds = min(divided_seconds, self._time(forward, inputs, is_shared=True)[1])
+        if group.rank == 0:
+            if whole_seconds * group.shares[0] > MIN_SPEEDUP * divided_seconds * sum(group.shares):
+                whole_seconds = self._time(forward, whole_inputs)[1]  # The first run has compiled or chosen kernels.
+            self._record(kind, whole_seconds, divided_seconds)
+        return result
+
+    def _time(self, forward: Callable[..., Any], call: Call, is_shared: bool = False) -> tuple[Any, float]:
+        """With is_shared, all members begin together, and the slowest one counts."""
+        exchange = tokens.require_group().exchange
+        args, kwargs = _copy(call)
+
+        def read_clock() -> float:
+            exchange.bus.synchronize()
+            if is_shared:
+                exchange.broadcast(0)
+            return time.perf_counter()
+
+        start = read_clock()
+        result = forward(*args, **kwargs)
+        return result, read_clock() - start
+
+    def _record(self, kind: int, whole_seconds: float, divided_seconds: float) -> None:
+        """Judges as soon as most blocks are known, so that a slow division costs only a few blocks."""
+        self._whole_seconds[kind] = self._counts[kind] * whole_seconds
+        self._divided_seconds[kind] = self._counts[kind] * divided_seconds
+        if 2 * sum(self._counts[known] for known in self._whole_seconds) > len(self._kinds):
+            self.judge()

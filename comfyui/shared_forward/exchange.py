@@ -1,0 +1,202 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""An all-gather between the processes of one PC, through shared memory.
+
+Each member has a status line and two slots, which it fills in turn. It may overwrite a slot once all members have
+signalled the next chunk, because each of them finishes reading a chunk before it signals another one.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import mmap
+import os
+import secrets
+import shutil
+import sys
+import time
+import zlib
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple, TypedDict
+
+import torch
+
+from . import bus
+
+FOLDER = "/dev/shm"  # Windows has named mappings instead.
+MAX_SLOT_BYTES = 16 << 20
+MIN_SLOT_BYTES = 1 << 20
+STATUS_BYTES = 4096  # For the status lines of all members.
+# A status line has these words. Tags and values alternate between two words, as the slots do.
+LINE_WORDS = 8
+SEQUENCE, STOP, TAG, VALUE = 0, 1, 2, 4
+SPIN_SECONDS = 0.002  # A member sleeps only after this time, because a sleep may last 0.5 ms on Windows.
+SLEEP_SECONDS = 0.00005
+REPORT_SECONDS = 0.05
+
+OnWait = Callable[[int, float], None]  # It gets a late member's rank and the seconds so far, and may raise an error.
+
+
+class Address(TypedDict):
+    """Identifies the shared memory of one sampling."""
+
+    name: str
+    members: int
+    slot_bytes: int
+
+
+class Piece(NamedTuple):
+    """This member's part of a tensor."""
+
+    local: torch.Tensor
+    shapes: Sequence[tuple[int, ...]]  # Of each member's part.
+
+
+class MemberLost(Exception):
+    """A member has stopped, or has reached another exchange."""
+
+    def __init__(self, rank: int, has_stopped: bool) -> None:
+        super().__init__(f"member {rank} has {'stopped' if has_stopped else 'reached another exchange'}")
+        self.rank = rank
+        self.has_stopped = has_stopped
+
+
+def make_address(members: int) -> Address:
+    """Takes at most half of the free shared memory, of which a container may have only 64 MB. Raises OSError."""
+    slot_bytes = MAX_SLOT_BYTES
+    if sys.platform != "win32":
+        spare_bytes = shutil.disk_usage(FOLDER).free // (4 * members)
+        slot_bytes = min(slot_bytes, spare_bytes - spare_bytes % MIN_SLOT_BYTES)
+    if not slot_bytes:
+        raise OSError(f"{FOLDER} is full; free it, or give the container a larger --shm-size")
+    return Address(name=f"distorch-{secrets.token_hex(16)}", members=members, slot_bytes=slot_bytes)
+
+
+def unlink(address: Address) -> None:
+    """The memory lasts for as long as a member has it open."""
+    if sys.platform != "win32":
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(os.path.join(FOLDER, address["name"]))
+
+
+def _open_memory(name: str, size: int) -> mmap.mmap:
+    """Creates the memory unless it exists."""
+    if sys.platform == "win32":
+        return mmap.mmap(-1, size, tagname=name)
+    descriptor = os.open(os.path.join(FOLDER, name), os.O_RDWR | os.O_CREAT, 0o600)
+    try:
+        os.posix_fallocate(descriptor, 0, size)  # A full folder would otherwise end the process at a later write.
+        return mmap.mmap(descriptor, size)
+    finally:
+        os.close(descriptor)
+
+
+def _view_bytes(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    return [each.contiguous().view(-1).view(torch.uint8) for each in tensors if each.numel()]
+
+
+def _pair_chunk(buffers: Sequence[torch.Tensor], slot: torch.Tensor, start: int) -> bus.Pairs:
+    """Pairs the parts of a slot with the bytes of consecutive buffers that belong there, from the byte start on."""
+    pairs = []
+    offset = -start  # Of a buffer in the slot.
+    for buffer in buffers:
+        low = max(offset, 0)
+        high = min(offset + buffer.numel(), slot.numel())
+        if low < high:
+            pairs.append((slot[low:high], buffer[low - offset : high - offset]))
+        offset += buffer.numel()
+    return pairs
+
+
+class Exchange:
+    """One member's end. On Windows, ComfyUI must open it last, because a child cannot write into ComfyUI's mappings."""
+
+    def __init__(self, address: Address, rank: int, device: torch.device, on_wait: OnWait) -> None:
+        members = address["members"]
+        self._slot_bytes = address["slot_bytes"]
+        memory = _open_memory(address["name"], STATUS_BYTES + 2 * members * self._slot_bytes)
+        words = memoryview(memory)[:STATUS_BYTES].cast("Q")
+        whole = torch.frombuffer(memory, dtype=torch.uint8)
+        self.rank = rank
+        self.bus = bus.Bus(device, whole)
+        self._others = [other for other in range(members) if other != rank]
+        self._lines = [words[member * LINE_WORDS :][:LINE_WORDS] for member in range(members)]
+        self._slots = [pair.unbind() for pair in whole[STATUS_BYTES:].view(members, 2, -1)]
+        self._on_wait = on_wait
+        self._sequence = 0
+
+    def all_gather(self, groups: Sequence[Sequence[Piece]]) -> Iterator[list[list[torch.Tensor]]]:
+        """Yields each member's tensors for one group after another. Raises MemberLost.
+
+        A group travels while the GPU does the work that the caller has issued for the previous one.
+        """
+        prepared = [self._allocate(group) for group in groups]
+        self.bus.begin()
+        for group in groups:
+            tensors, buffers = prepared.pop(0)
+            tag = zlib.crc32(repr([(piece.shapes, piece.local.dtype) for piece in group]).encode())
+            try:
+                self._transfer(buffers, tag)
+            finally:
+                self.bus.finish()
+            yield tensors
+
+    def broadcast(self, value: int) -> int:
+        """Waits for all members, and returns the value of rank 0. Raises MemberLost."""
+        turn = self._sequence % 2
+        self.bus.download(())
+        self._lines[self.rank][VALUE + turn] = value
+        self._signal(0)
+        return self._lines[0][VALUE + turn]
+
+    def stop(self) -> None:
+        """Makes the other members' waits raise MemberLost."""
+        self._lines[self.rank][STOP] = 1
+
+    def close(self) -> None:
+        self.stop()
+        self.bus.close()
+
+    def _allocate(self, group: Sequence[Piece]) -> tuple[list[list[torch.Tensor]], list[list[torch.Tensor]]]:
+        """Returns each member's tensors, and their bytes."""
+        tensors = [
+            [piece.local if rank == self.rank else piece.local.new_empty(piece.shapes[rank]) for piece in group]
+            for rank in range(len(self._lines))
+        ]
+        return tensors, [_view_bytes(listed) for listed in tensors]
+
+    def _transfer(self, buffers: list[list[torch.Tensor]], tag: int) -> None:
+        size = max(sum(buffer.numel() for buffer in listed) for listed in buffers)
+        for start in range(0, size, self._slot_bytes):
+            turn = self._sequence % 2
+            self.bus.download(_pair_chunk(buffers[self.rank], self._slots[self.rank][turn], start))
+            self._signal(tag)
+            for rank in self._others:
+                pairs = _pair_chunk(buffers[rank], self._slots[rank][turn], start)
+                self.bus.upload([(buffer, shared) for shared, buffer in pairs])
+
+    def _signal(self, tag: int) -> None:
+        """Returns when all members have signalled as often, with the same tag."""
+        word = TAG + self._sequence % 2
+        self._sequence += 1
+        self._lines[self.rank][word] = tag
+        self._lines[self.rank][SEQUENCE] = self._sequence
+        for rank in self._others:
+            self._await(rank)
+            if self._lines[rank][word] != tag:
+                raise MemberLost(rank, has_stopped=False)
+
+    def _await(self, rank: int) -> None:
+        line = self._lines[rank]
+        start = time.perf_counter()
+        report_at = REPORT_SECONDS
+        while line[SEQUENCE] < self._sequence:
+            stopped = next((other for other in self._others if self._lines[other][STOP]), None)
+            if stopped is not None and line[SEQUENCE] < self._sequence:
+                raise MemberLost(stopped, has_stopped=True)
+            seconds = time.perf_counter() - start
+            if seconds >= report_at:
+                self._on_wait(rank, seconds)
+                report_at = seconds + REPORT_SECONDS
+            time.sleep(0 if seconds < SPIN_SECONDS else SLEEP_SECONDS)

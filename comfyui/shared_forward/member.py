@@ -1,0 +1,165 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""One process's part of a step whose forwards are divided by tokens. docs/design/shared-forward.md has the design."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import time
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import comfy.model_prefetch
+import comfy.ops
+import torch
+from torch.utils._pytree import tree_leaves, tree_map_only
+
+from ..comfy_internals.host import speed
+from ..scheduler.placement.division import MIN_TOKENS
+from . import attention, blocks, rules, tokens
+from .block_check import BlockCheck
+from .exchange import Exchange, MemberLost
+from .tokens import Divided, Refused
+
+_MISSING = object()
+
+
+class Member:
+    """It serves one sampling. Each member makes the same calls of the model, with the same inputs."""
+
+    def __init__(self, patcher: Any, exchange: Exchange, shares: Sequence[int]) -> None:
+        self.forward_seconds: list[float] = []  # Of the latest step's forwards that had a divided block.
+        self._patcher = patcher
+        self._model = patcher.model.diffusion_model
+        self._group = tokens.Group(exchange.rank, shares, exchange, rules.dispatch)
+        self._blocks = [block for _, block in blocks.list_blocks(self._model)]
+        self._layers = list(filter(blocks.is_linear, self._model.modules()))
+        self._check: BlockCheck | None = None
+        self._restorers = contextlib.ExitStack()  # They run at the end of a forward.
+        self._has_divided = False  # In the running forward.
+
+    @contextlib.contextmanager
+    def dividing(self, free_bytes: int, check: BlockCheck | None) -> Iterator[None]:
+        """Surrounds a step. After an error, the model can compute that step whole, but the group has ended.
+
+        free_bytes is ComfyUI's free GPU memory, by which all members then batch the conditions.
+        """
+        self.forward_seconds = []
+        self._check = check
+        try:
+            with contextlib.ExitStack() as stack:
+                self._intercept_model(stack, free_bytes)
+                yield
+        except BaseException as error:
+            if not isinstance(error, MemberLost):  # Only the cause of a failure may seem to have stopped.
+                self._group.exchange.stop()
+            comfy.model_prefetch.cleanup_prefetch_queues()
+            raise
+
+    def _intercept_model(self, stack: contextlib.ExitStack, free_bytes: int) -> None:
+        _intercept(stack, self._patcher, "get_free_memory", lambda *_: free_bytes)
+        _intercept(stack, self._model, "forward", self._run_forward)
+        for index, block in enumerate(self._blocks):
+            _intercept(stack, block, "forward", functools.partial(self._run_block, index))
+        for layer in self._layers:
+            _intercept(stack, layer, "forward", _run_layer)
+        # An MLP calls this function instead of its last layer. Its kernels are no operations of PyTorch.
+        _intercept(stack, comfy.ops, "linear_input_act", _run_fused_layer)
+        # The model compiler expects equal allocations in each forward, and its CUDA graphs would omit the exchanges.
+        _intercept(stack, comfy.model_prefetch, "malloc_graph_enabled", lambda *_: False)
+
+    def _run_forward(self, forward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if (options := kwargs.get("transformer_options")) is not None:
+            override = functools.partial(attention.override, options.get(speed.OVERRIDE))
+            kwargs["transformer_options"] = {**options, speed.OVERRIDE: override}
+        self._has_divided = False
+        self._group.exchange.bus.synchronize()  # A ControlNet's time must not count.
+        start = time.perf_counter()
+        with tokens.activating(self._group), contextlib.ExitStack() as self._restorers:
+            output = tokens.gather(forward(*args, **kwargs))
+        if self._has_divided:
+            self.forward_seconds.append(time.perf_counter() - start)
+        return output
+
+    def _run_block(self, index: int, forward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Divides the first long argument of the form [batch, tokens, features], unless one is divided already."""
+        if tokens.active() is None:  # A ControlNet may call the model's blocks.
+            return forward(*args, **kwargs)
+        if not any(map(tokens.is_divided, (*args, *kwargs.values()))):
+            tensors = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, torch.Tensor)]
+            if not any(map(tokens.is_divided, tensors)):
+                x = next((each for each in tensors if each.ndim == 3 and each.shape[1] >= MIN_TOKENS), None)
+                if x is None:
+                    return forward(*args, **kwargs)
+                args, kwargs = self._divide_argument(x, (args, kwargs))
+        self._has_divided = True
+        return forward(*args, **kwargs) if self._check is None else self._check.run(index, forward, (args, kwargs))
+
+    def _divide_argument(self, x: torch.Tensor, call: Any) -> Any:
+        if getattr(x, rules.RECEIVES_TOKENS, False) and not _has_views(x):
+            self._restorers.enter_context(_dividing_in_place(x))
+            return call
+        divided = tokens.divide(tokens.gather(x), 1)
+        return tree_map_only(torch.Tensor, lambda each: divided if each is x else each, call)
+
+
+def _intercept(stack: contextlib.ExitStack, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
+    """Until the stack ends, wrapper gets each call, with the original function as its first argument."""
+    attributes = vars(owner)
+    own = attributes.get(name, _MISSING)
+    attributes[name] = functools.partial(wrapper, getattr(owner, name))
+    if own is _MISSING:
+        stack.callback(attributes.pop, name)
+    else:
+        stack.callback(attributes.update, {name: own})
+
+
+def _has_views(tensor: torch.Tensor) -> bool:
+    """The tensor and the storage's Python object each have one reference."""
+    return bool(torch._C._storage_Use_Count(tensor.untyped_storage()._cdata) > 2)
+
+
+@contextlib.contextmanager
+def _dividing_in_place(buffer: torch.Tensor) -> Iterator[None]:
+    """Divides a buffer that receives the output of each block. Otherwise each copy to it would be an exchange."""
+    whole = tokens.divide(buffer, 1)
+    torch.utils.swap_tensors(buffer, whole)
+    try:
+        yield
+        whole.copy_(tokens.gather(buffer))  # The model may keep the buffer.
+    finally:
+        torch.utils.swap_tensors(buffer, whole)
+
+
+def _run_layer(forward: Callable[..., Any], x: Any, *args: Any, **kwargs: Any) -> Any:
+    """Gives a linear layer plain tokens, so that quantised weights, LoRAs and offloading need no rules."""
+    if tokens.active() is None or not (isinstance(x, Divided) or args or kwargs):
+        return forward(x, *args, **kwargs)
+    if not tokens.is_divided(x) or x.axis == x.ndim - 1 or not tokens.is_everywhere(x):
+        x, args, kwargs = tokens.gather((x, args, kwargs))
+        return forward(x, *args, **kwargs)
+
+    def localise(value: Any) -> Any:
+        """Returns this member's part of an operand that has a row for each token, such as a residual."""
+        if not isinstance(value, torch.Tensor):
+            return value
+        if isinstance(value, Divided):
+            if (value.runs, value.axis, value.ndim) == (x.runs, x.axis, x.ndim):
+                return value.local
+            value = tokens.gather(value)
+        axis = x.axis - x.ndim
+        spans_tokens = value.ndim >= -axis and value.shape[axis] == x.shape[axis]
+        return tokens.select_own(value, axis, x.runs) if spans_tokens else value
+
+    output = forward(x.local, *map(localise, args), **{name: localise(value) for name, value in kwargs.items()})
+    if output is NotImplemented:  # A combined layer declines in this way.
+        return output
+    if not isinstance(output, torch.Tensor):
+        raise Refused("one of its linear layers returns no tensor")
+    return Divided(output, x.axis, x.runs)
+
+
+def _run_fused_layer(function: Callable[..., Any], layer: Any, x: Any, *args: Any, **kwargs: Any) -> Any:
+    return _run_layer(functools.partial(function, layer), x, *args, **kwargs)

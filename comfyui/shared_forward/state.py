@@ -1,0 +1,15 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Declares the objects in which this layer keeps the state of the process. startup.py creates them."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+
+from ..lru import LRU
+
+MAX_COMBINATIONS = 64
+
+# They have passed the block check. Each has the seconds of its whole forward.
+checked_combinations: LRU[Hashable, float]
