@@ -8,7 +8,6 @@ It models ComfyUI's dynamic VRAM, which maps each model file and keeps no other 
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import threading
@@ -40,12 +39,12 @@ class FileCache:
         self._file = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
         self._max_chunks = capacity // CHUNK_BYTES
         self._disk_rate = disk_rate
-        self._lock = threading.Lock()  # flock excludes only other processes.
+        self._lock = threading.Lock()  # lockf excludes only other processes.
 
     def read(self, name: str, start: int, end: int, now: float) -> float:
         """Returns the time at which a range of bytes is in RAM. The disk reads one chunk at a time."""
         with self._lock:
-            fcntl.flock(self._file, fcntl.LOCK_EX)
+            os.lockf(self._file, os.F_LOCK, 0)
             try:
                 # Each chunk has the time at which its read ends. The least recently used one is first.
                 chunks: dict[str, float] = json.loads(os.pread(self._file, 1 << 20, 0) or "{}")
@@ -61,4 +60,4 @@ class FileCache:
                 os.ftruncate(self._file, os.pwrite(self._file, json.dumps(chunks).encode(), 0))
                 return ready_at
             finally:
-                fcntl.flock(self._file, fcntl.LOCK_UN)
+                os.lockf(self._file, os.F_ULOCK, 0)
