@@ -131,6 +131,12 @@ def _run_along(op: Any, x: Divided, dim: Any = 0, *args: Any, **kwargs: Any) -> 
     return _wrap(result, x.axis - dropped, x.runs)
 
 
+def _run_complex_view(op: Any, x: Divided) -> Divided:
+    """Runs view_as_complex or view_as_real, which remove or add a last axis."""
+    _require(x.is_complex() or x.axis < x.ndim - 1)
+    return Divided(op(x.local), x.axis, x.runs)
+
+
 def _run_norm(op: Any, x: Divided, order: float = 2, dim: Any = None, *args: Any, **kwargs: Any) -> Any:
     return _run_along(lambda local, axes: op(local, order, axes, *args, **kwargs), x, dim)
 
@@ -225,6 +231,7 @@ RULES: dict[Rule, str] = {
     _run_on_features: "linear layer_norm rms_norm",
     _run_along: "select.int unbind.int squeeze.dim mean.dim sum.dim_IntList softmax.int",
     _run_norm: "linalg_vector_norm.default",
+    _run_complex_view: "view_as_complex view_as_real",
     _run_slice: "slice",
     _run_split: "split split_with_sizes",
     _run_cat: "cat.default",

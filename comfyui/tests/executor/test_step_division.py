@@ -9,8 +9,8 @@ from unittest import mock
 
 import torch
 
-from comfyui.executor.shared_steps import Part, SharedSampling, divide_step
-from comfyui.scheduler.placement.division import Partner
+from comfyui.executor.shared_rows import Part, SharedRows, divide_step
+from comfyui.scheduler.placement.division import Partner, Team
 from comfyui.shared_forward import steps
 
 ALL = slice(None)
@@ -94,7 +94,8 @@ class Calls(unittest.TestCase):
     def is_shared(self, **changes):
         conds = {"positive": make_condition(), "negative": make_condition()}
         options = {"transformer_options": {}}
-        sampling = SharedSampling(mock.Mock(), None, None, "sampler", Partner("attic", "attic", 50, is_equal=True))
+        team = Team((Partner("attic", "attic", 50, is_equal=True),))
+        sampling = SharedRows(mock.Mock(), None, None, "sampler", team)
         sampling._guider = guider = types.SimpleNamespace(conds=conds, inner_model=object())
         sampling._options = steps.identify_options(options)
         call = {
@@ -104,9 +105,9 @@ class Calls(unittest.TestCase):
             "timestep": torch.ones(1),
             "model_options": options,
         }
-        with mock.patch.object(sampling, "_compute_parts", return_value=([], [])) as compute_parts:
+        with mock.patch.object(sampling, "_compute") as compute:
             sampling._compute_step(mock.Mock(), **{**call, **changes})
-        return compute_parts.called
+        return compute.called
 
     def test_a_call_that_the_sampler_has_changed_stays_in_comfyui(self):
         self.assertTrue(self.is_shared())

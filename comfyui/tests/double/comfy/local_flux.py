@@ -36,12 +36,21 @@ def _attend(query, key, value, rotations):
     return functional.scaled_dot_product_attention(rotate(query), rotate(key), value).transpose(1, 2).flatten(2)
 
 
+class Block(torch.nn.Module):
+    """Its weights and its code are the Transformer's."""
+
+    def forward(self, run, *args):
+        return run(*args)
+
+
 class Transformer(torch.nn.Module):
     dtype = torch.float32
 
     def __init__(self, weights):
         super().__init__()
         self.weights = weights  # by their names in the file
+        self.double_blocks = torch.nn.ModuleList(Block() for _ in self._list_blocks("double_blocks"))
+        self.single_blocks = torch.nn.ModuleList(Block() for _ in self._list_blocks("single_blocks"))
 
     def forward(self, x, timestep, context, y, guidance, **unused):
         vector = self._project("time_in", _embed(timestep)) + self._project("guidance_in", _embed(guidance))
@@ -49,11 +58,11 @@ class Transformer(torch.nn.Module):
         patches = functional.pixel_unshuffle(x, 2)
         rotations = _make_rotations(context.shape[1], *patches.shape[2:])
         streams = {"txt": self._linear("txt_in", context), "img": self._linear("img_in", patches.flatten(2).mT)}
-        for block in self._list_blocks("double_blocks"):
-            streams = self._run_double_block(block, streams, vector, rotations)
+        for name, block in zip(self._list_blocks("double_blocks"), self.double_blocks):
+            streams = block(self._run_double_block, name, streams, vector, rotations)
         tokens = torch.cat(list(streams.values()), 1)
-        for block in self._list_blocks("single_blocks"):
-            tokens = self._run_single_block(block, tokens, vector, rotations)
+        for name, block in zip(self._list_blocks("single_blocks"), self.single_blocks):
+            tokens = block(self._run_single_block, name, tokens, vector, rotations)
         shift, scale = self._linear("final_layer.adaLN_modulation.1", vector).chunk(2, -1)
         image = self._linear("final_layer.linear", _modulate(tokens[:, context.shape[1] :], shift, scale))
         return functional.pixel_shuffle(image.mT.reshape(patches.shape), 2)

@@ -160,3 +160,11 @@ def xformers_enabled_vae():
 
 def pytorch_attention_enabled_vae():
     raise LocalOnly
+
+
+def pin_memory(tensor, evict_active=True):
+    return False
+
+
+def unpin_memory(tensor):
+    raise AssertionError("nothing is pinned")

@@ -1,0 +1,115 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""The all-gather through shared memory, and the order of its copies on a GPU."""
+
+import contextlib
+import os
+import random
+import types
+import unittest
+from unittest import mock
+
+import comfy.model_management
+import torch
+
+from comfyui.shared_forward import bus, exchange
+from comfyui.shared_forward.exchange import MemberLost, Piece
+
+from .members import CPU, run_members
+
+DTYPES = (torch.float32, torch.bfloat16, torch.int64, torch.bool)
+
+
+def gather_one(end, local, shapes):
+    return [listed[0] for listed in next(end.all_gather([[Piece(local, shapes)]]))]
+
+
+class AllGather(unittest.TestCase):
+    def test_each_member_gets_all_tensors_whatever_their_sizes(self):
+        draws = random.Random(1)
+        for count in (2, 3, 4):
+            groups = [
+                [
+                    [(100 * torch.randn(3, draws.choice([0, 1, 341, 1500]))).to(dtype).T for _ in range(count)]
+                    for dtype in draws.sample(DTYPES, draws.randint(1, 3))
+                ]
+                for _ in range(6)
+            ]
+
+            def work(end, groups=groups):
+                pieces = [[Piece(parts[end.rank], [each.shape for each in parts]) for parts in own] for own in groups]
+                return list(end.all_gather(pieces))
+
+            expected = [[list(listed) for listed in zip(*group)] for group in groups]
+            for received in run_members(count, work):
+                torch.testing.assert_close(received, expected, rtol=0, atol=0)
+
+    def test_members_with_other_types_of_one_size_do_not_mix_their_bytes(self):
+        def work(end):
+            return gather_one(end, torch.ones(4, dtype=(torch.float16, torch.bfloat16)[end.rank]), [(4,), (4,)])
+
+        first, second = run_members(2, work)
+        self.assertEqual([(each.rank, each.has_stopped) for each in (first, second)], [(1, False), (0, False)])
+
+    def test_a_member_that_stops_ends_the_wait_for_any_member(self):
+        def work(end):
+            if end.rank == 1:
+                while not end._lines[0][exchange.STOP]:
+                    pass
+            return end.broadcast(0) if end.rank == 0 else None
+
+        error = run_members(3, work)[0]
+        self.assertIsInstance(error, MemberLost)
+        self.assertEqual((error.rank, error.has_stopped), (2, True))
+
+    def test_all_members_get_the_values_of_comfyui(self):
+        results = run_members(3, lambda end: [end.broadcast(10 * end.rank + step) for step in range(5)])
+        self.assertEqual(results, [[0, 1, 2, 3, 4]] * 3)
+
+    def test_a_wait_for_a_frozen_member_can_be_ended(self):
+        address = exchange.make_address(2)
+        on_wait = mock.Mock(side_effect=[None, TimeoutError])
+        end = exchange.Exchange(address, 0, CPU, on_wait)
+        exchange.unlink(address)
+        self.assertFalse(os.path.exists(os.path.join(exchange.FOLDER, address["name"])))
+        with self.assertRaises(TimeoutError):
+            end.broadcast(0)
+        self.assertEqual([call.args[0] for call in on_wait.call_args_list], [1, 1])
+
+    def test_a_container_with_little_shared_memory_gets_smaller_slots(self):
+        def make(free_bytes):
+            with mock.patch("shutil.disk_usage", return_value=types.SimpleNamespace(free=free_bytes)):
+                return exchange.make_address(4)["slot_bytes"]
+
+        self.assertEqual([make(64 << 30), make(64 << 20)], [16 << 20, 4 << 20])
+        with self.assertRaisesRegex(OSError, "/dev/shm is full.*--shm-size"):
+            make(1 << 20)
+
+
+class Streams(unittest.TestCase):
+    def record(self, is_pinned):
+        """Returns what two groups ask of a GPU's streams, for a caller that computes after each group."""
+        calls = mock.Mock()
+        backend = types.SimpleNamespace(
+            Stream=lambda _: calls.copies, current_stream=lambda _: calls.kernels, stream=contextlib.nullcontext
+        )
+        address = exchange.make_address(1)
+        self.addCleanup(exchange.unlink, address)
+        with (
+            mock.patch.object(torch, "xpu", backend),
+            mock.patch.object(bus.Bus, "_copy", lambda _, pairs: pairs and calls.copy()),
+            mock.patch.multiple(comfy.model_management, pin_memory=lambda _: is_pinned, unpin_memory=calls.unpin),
+        ):
+            end = exchange.Exchange(address, 0, torch.device("xpu"), None)
+            for _ in end.all_gather([[Piece(torch.ones(2), [(2,)])]] * 2):
+                calls.compute()
+            end.close()
+        return [call[0] for call in calls.mock_calls]
+
+    def test_the_second_group_travels_without_waiting_for_the_kernel_of_the_first(self):
+        group = ["copy", "copies.synchronize", "kernels.wait_stream", "compute"]
+        self.assertEqual(self.record(True), ["copies.wait_stream", *group, *group, "copies.synchronize", "unpin"])
+
+    def test_memory_that_cannot_be_pinned_is_used_too(self):
+        self.assertEqual(self.record(False), self.record(True)[:-1])
