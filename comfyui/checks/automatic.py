@@ -28,7 +28,6 @@ from ..workers.processes.repeats import OwnResult, Repeat
 from ..workers.protocol.messages import KernelFault
 from . import model_changes, rounding, status, verdict
 from .built_in import BuiltInChecks
-from .group import GroupChecker
 from .model_changes import Histories, OwnModel
 from .references import describe_setup
 from .store import Outcome, StoredProofs, open_store
@@ -65,7 +64,6 @@ class Checker:
     """Implements the interface Checks. Its fields are replaced instead of changed, unless they have a lock."""
 
     def __init__(self) -> None:
-        self.group = GroupChecker()
         self.proofs = StoredProofs()
         self.histories = Histories()
         self._built_in = BuiltInChecks()
@@ -77,9 +75,6 @@ class Checker:
         self._attempts_lock = threading.Lock()
 
     # The following methods are for ComfyUI's execution thread.
-
-    def wants_group_reference(self, item: Queued, node: str) -> bool:
-        return self.group.wants_reference(item, node, self._household)
 
     def note_workflow(self, item: Queued) -> bool:
         if not self._household.gpus or not item.plan.loaders or item.plan.find_job() is None:

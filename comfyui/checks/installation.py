@@ -19,7 +19,7 @@ def create_hooks(server: Any) -> Hooks:
     from ..executor.hooks import Hooks
     from . import status, workflow_routes
     from .automatic import Checker
-    from .capture import Observer
+    from .observer import Observer
     from .workflow_turn import CheckTurn
 
     checker = Checker()
@@ -32,5 +32,5 @@ def create_hooks(server: Any) -> Hooks:
 
     status.serve(server, act)
     workflow_routes.serve(server, dispatcher)
-    observer = Observer(checker, lambda name: dispatcher.find_catalog().classify(name))
+    observer = Observer(checker.histories, lambda name: dispatcher.find_catalog().classify(name))
     return Hooks(server, dispatcher, observer, functools.partial(CheckTurn, checks_state.results.publish))

@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import math
-import re
 from typing import NamedTuple
 
 # Each of these is the typical relative error of one rounding.
@@ -17,7 +16,6 @@ EIGHT_BIT_ERROR = 2.0**-5  # Of a weight or an activation in fp8. int8 has less.
 ROUNDINGS_PER_BLOCK = 3  # A block adds so many results to the hidden state.
 MARGIN = 4
 MAX_LIMIT = 0.25
-QUANTISING_ROLES = ("int8", "fp8", "mxfp8", "nvfp4")  # The cluster's kernels of these roles round the activations.
 
 
 class Arithmetic(NamedTuple):
@@ -26,13 +24,6 @@ class Arithmetic(NamedTuple):
     is_bf16: bool = False
     quantises_attention: bool = False
     rounds_to_8_bits: bool = False  # Unlike weights that are only stored so, this differs between two programs.
-
-
-def parse_class(numerics_class: str) -> Arithmetic:
-    """Returns the arithmetic of a numerics class of the cluster, such as torch/2.9/sm_86/bf16+attention=sage."""
-    words = set(re.split("[/+]", numerics_class))  # A group of different GPUs has the class of each.
-    roles = {word.partition("=")[0] for word in words if "=" in word}
-    return Arithmetic("bf16" in words, "attention" in roles, not roles.isdisjoint(QUANTISING_ROLES))
 
 
 def find_limit(blocks: int, *sides: Arithmetic) -> float:

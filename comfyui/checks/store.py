@@ -34,7 +34,7 @@ class Outcome:
     pc: Identity
     model: str  # the file's name, or the layer of the built-in check
     revision: str  # changes when the file is replaced; each source has its own form
-    source: Literal["automatic", "built-in", "workflow", "group"]
+    source: Literal["automatic", "built-in", "workflow"]
     has_passed: bool  # False excludes the GPU, so it is only for an error that rounding does not explain
     error: float | None  # relative L2; None if the PC's result is not finite
     time: float  # seconds since 1970

@@ -77,9 +77,20 @@ def is_complete(path: str) -> bool:
                 tensors = _safetensors(f, size)[2]
             else:  # PyTorch writes a ZIP archive, whose directory comes last.
                 return zipfile.is_zipfile(f) if start == ZIP_START else size > 0
-        return all(at + length <= size for at, length in tensors)
+        return all(at + length <= size for at, length in tensors.values())
     except READ_ERRORS:
         return False
+
+
+def list_tensors(path: str) -> list[str]:
+    """Returns the names in the header of a safetensors or GGUF file, or nothing for any other or an unreadable file."""
+    try:
+        with open(path, "rb") as f:
+            is_gguf = f.read(4) == b"GGUF"
+            f.seek(0)
+            return list((_gguf(f) if is_gguf else _safetensors(f, os.path.getsize(path)))[2])
+    except READ_ERRORS:
+        return []
 
 
 def _identity(f, size: int) -> str:
@@ -88,21 +99,21 @@ def _identity(f, size: int) -> str:
     label, end, tensors = _gguf(f) if start[:4] == b"GGUF" else _safetensors(f, size)
     f.seek(0)
     parts = [_sized(label), _sized(f.read(end)), struct.pack("<Q", size)]
-    for at, length in sorted(tensors):
+    for at, length in sorted(tensors.values()):
         f.seek(at)
         parts.append(_sized(f.read(min(length, PREFIX))))
     return _hash(b"".join(parts))
 
 
 def _safetensors(f, size: int):
-    """Its label, the end of its header, and where each tensor begins with its length."""
+    """Its label, the end of its header, and each tensor's offset and length by its name."""
     (n,) = struct.unpack("<Q", f.read(8))
     if n > min(size, HEADER_LIMIT):
         raise ValueError("no safetensors file")
     header = json.loads(f.read(n))
     header.pop("__metadata__", None)
-    places = [t["data_offsets"] for t in header.values()]
-    return LABEL, 8 + n, [(8 + n + begin, end - begin) for begin, end in places]
+    places = {name: t["data_offsets"] for name, t in header.items()}
+    return LABEL, 8 + n, {name: (8 + n + begin, end - begin) for name, (begin, end) in places.items()}
 
 
 def _gguf(f):
@@ -127,15 +138,15 @@ def _gguf(f):
     f.read(8)
     tensors, pairs = number("Q"), number("Q")
     known = {text(): value(number("I")) for _ in range(pairs)}
-    found = []
+    found = {}
     for _ in range(tensors):
-        text()
+        name = text().decode(errors="surrogateescape")
         count = math.prod(number("Q") for _ in range(number("I")))
         elements, size = GGML[number("I")]
-        found.append((number("Q"), count // elements * size))
+        found[name] = number("Q"), count // elements * size
     step = known.get(b"general.alignment", 32)
     data = -(-f.tell() // step) * step
-    return LABEL + b" gguf", f.tell(), [(data + at, size) for at, size in found]
+    return LABEL + b" gguf", f.tell(), {name: (data + at, size) for name, (at, size) in found.items()}
 
 
 def _sized(b: bytes) -> bytes:

@@ -56,9 +56,7 @@ NO_CACHE = (
 class Observer(Protocol):
     """Sees each node that runs at its turn."""
 
-    def observing(
-        self, running: RunningPrompt, cache: Any, node: str, inputs: Inputs
-    ) -> contextlib.AbstractContextManager[None]: ...
+    def note_inputs(self, item: Queued, node: str, inputs: Inputs) -> None: ...
 
     def note_outputs(self, inputs: Inputs, outputs: Outputs) -> None: ...
 
@@ -140,8 +138,8 @@ class Hooks:
                     return await call(obj, input_data_all)
             supplied = list(map(offers.to_reference, turn.running.item.plan.missing_files))
             self._refuse_omission(type(obj), input_data_all, supplied)  # A job may have omitted any other file.
-            cache = followed.call.executor.caches.outputs
-            with running_node, self._observer.observing(turn.running, cache, unique_id, input_data_all):
+            with running_node:
+                self._observer.note_inputs(turn.running.item, unique_id, input_data_all)
                 result = await turn.run_node(unique_id, call, obj, input_data_all)
             with logging_errors():
                 prompt_record.show_sampling(self.dispatcher, turn.running, unique_id, turn.way.fallback_reason)
@@ -290,7 +288,7 @@ class Hooks:
         queue = self.dispatcher.queue
 
         def ask(waited_seconds: float) -> events.RouteAsked:
-            return events.RouteAsked(item, len(queue.queue), waited_seconds, self.dispatcher.judge_videos(item))
+            return events.RouteAsked(item, len(queue.queue), waited_seconds)
 
         chosen = self.dispatcher.await_route(ask)
         assert isinstance(chosen, actions.RouteChosen)

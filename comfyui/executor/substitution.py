@@ -48,8 +48,6 @@ def substitute(
     split = None if placement.keeps_loaders else plan.find_split()
     replacements = split.moves if split else {}
     remote_loaders = split.remote_loaders if split else frozenset()
-    if placement.sharing.keeps_parts:
-        replacements = {node: move for node, move in replacements.items() if not move.loads_part}
     computing = placement.adoptable - plan.sampled
     if placement.keeps_loaders and placement.is_forced:
         computing = computing.union(plan.samplers)

@@ -80,7 +80,7 @@ class Turn(progress.ProgressHandler):
         return prompt
 
     def _choose_way(self, must_stay: bool) -> tuple[Way, KeptFiles]:
-        return self._chooser.choose(self._cache, must_stay)
+        return self._chooser.choose(must_stay)
 
     def drop_substitution(self, reason: str) -> None:
         """Is called if ComfyUI runs the user's prompt after all, although prepare has rewritten it."""

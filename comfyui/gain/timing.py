@@ -31,7 +31,6 @@ class ClusterRun(NamedTuple):
     """The facts that the answers of one sampling on the cluster have reported."""
 
     gpus: tuple[str, ...] = ()
-    numerics_class: str = ""
     shares: str = ""  # each GPU's part of the tokens, if the result depends on that
     kernel_note: str = ""  # names the workflow's kernels that the cluster has replaced
 
@@ -75,12 +74,6 @@ def follow_run(describe: Callable[[], ClusterRun]) -> None:
     """Gives the running node a function that describes its present run on the cluster."""
     if (running := _RUNNING.get()) is not None:
         running[0].describe_run = describe
-
-
-def describe_run() -> ClusterRun:
-    """Returns the running node's latest run on the cluster."""
-    running = _RUNNING.get()
-    return running[0].describe_run() if running else ClusterRun()
 
 
 def read_place() -> str:

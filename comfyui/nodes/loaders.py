@@ -431,7 +431,6 @@ class LoadCheckpoint(Loader):
         inputs["optional"].update(nodes.replica_inputs())
         inputs["optional"].update(coded_state.inputs())
         inputs["hidden"].update(clip_stored_as=("STRING", {}), vae_dtype=("STRING", {}), **nodes.HIDDEN_REPLICA_INPUTS)
-        inputs["hidden"]["keeps_parts"] = ("BOOLEAN", {})
         return inputs
 
     @shown
@@ -449,10 +448,7 @@ class LoadCheckpoint(Loader):
         model = diffusion.load_file(endpoint_state.cluster, file, options, storage.read(inputs, [file]))
         model.forms.records_apart = inputs.get("record_apart", False)
         model.forms.replaces_loader = inputs.get("compare_files", False)
-        if inputs.get("keeps_parts"):
-            clip, vae, vision = self._load_parts(folder_paths.get_full_path_or_raise(self.FOLDER, inputs[self.INPUT]))
-        else:
-            clip, vae, vision = self._load_cluster_parts(file, inputs)
+        clip, vae, vision = self._load_cluster_parts(file, inputs)
         outputs = {"MODEL": model, "CLIP": clip, "VAE": vae, "CLIP_VISION": vision}
         return tuple(outputs[kind] for kind in self.RETURN_TYPES)
 

@@ -31,7 +31,6 @@ STABLE, ONE = "stable", "one"  # values of the input numerics
 # The routes of all GPUs together set these. See prompts/sharing.py.
 HIDDEN_REPLICA_INPUTS = {
     "mixes_numerics": ("BOOLEAN", {}),
-    "mixes_tokens": ("BOOLEAN", {}),
     "has_single_forwards": ("BOOLEAN", {}),
 }
 
@@ -166,13 +165,11 @@ def replica_inputs() -> dict:
     }
 
 
-def replica_spec(
-    numerics: str, run_on: str, mixes_numerics: bool = False, mixes_tokens: bool = False, has_single_forwards: bool = False
-) -> dict:
+def replica_spec(numerics: str, run_on: str, mixes_numerics: bool = False, has_single_forwards: bool = False) -> dict:
     """Returns the fields of a deployment's spec for the inputs of these names."""
     if numerics not in (STABLE, ONE):
         raise ClusterError(f"numerics {numerics!r} is unknown; use stable or one", "bad_request")
-    spec = {"numerics": "any"} if mixes_numerics else {"numerics": "tokens"} if mixes_tokens else {}
+    spec = {"numerics": "any"} if mixes_numerics else {}
     if has_single_forwards:
         spec["objective"] = "latency"
     if numerics == ONE:
@@ -243,13 +240,12 @@ class LoadDiffusionModel:
         stored_as="",
         dynamic_vram=False,
         mixes_numerics=False,
-        mixes_tokens=False,
         has_single_forwards=False,
     ):
         if local_demo.is_needed(model) and not (instead_of or allocation.strip() or run_on.strip()):
             return (local_demo.load(),)
         options = {**wanted(dtype, virtual_vram_gb, allocation), **precisions.spec_of(precision, kernels)}
-        options.update(replica_spec(numerics, run_on, mixes_numerics, mixes_tokens, has_single_forwards))
+        options.update(replica_spec(numerics, run_on, mixes_numerics, has_single_forwards))
         options.update(coded_state.spec_of(state_bits), **exclusion.spec_of(excludes))
         if causal:
             options[causal_loading.FIELD] = True

@@ -103,12 +103,6 @@ class Move:
     is_wrapped: bool = False  # another pack's code takes part in the loader
     needs_local_file: bool = False  # Only this PC may read its file, or only running can tell that file's name.
 
-    @property
-    def loads_part(self) -> bool:
-        """Whether it loads only an encoder or a VAE."""
-        kinds = WEIGHT_KINDS.get(self.node["class_type"], ()) if self.node else ()
-        return bool(kinds) and settings.MODEL not in kinds
-
 
 @functools.cache
 def _read_table() -> dict[str, Any]:
@@ -244,11 +238,6 @@ def place_loader(
     if node["class_type"] in DIFFUSION_LOADERS:
         inputs["record_apart"] = is_shared  # One GPU gains nothing from it.
         sharing = sharing or Sharing()
-        flags = {
-            "mixes_numerics": sharing.numerics == "any",
-            "mixes_tokens": sharing.numerics == "tokens",
-            "has_single_forwards": sharing.has_single_forwards,
-            "keeps_parts": sharing.keeps_parts and node["class_type"] in CHECKPOINT_LOADERS,
-        }
+        flags = {"mixes_numerics": sharing.mixes_numerics, "has_single_forwards": sharing.has_single_forwards}
         inputs.update({name: True for name, is_set in flags.items() if is_set})
     return graph.with_inputs(node, inputs)

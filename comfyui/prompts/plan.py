@@ -181,6 +181,7 @@ class Plan:
     forwards_per_step: int = 1
     steps_at_once: int = 1  # It is 2 if a sampler may finish its steps in pairs.
     is_video: bool = False  # See sizes.has_video.
+    has_tokens: bool = False  # Its forwards can probably be divided by tokens. See workers/planning/tokens.py.
 
     jobs: Mapping[WorkerKind, JobPlan | Refusal] = dataclasses.field(default_factory=lambda: refuse_jobs(NO_SAMPLER))
     # By GPU: the job of each equipped guest whose gaps are known. It takes the place of the one in jobs.

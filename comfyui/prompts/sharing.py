@@ -11,6 +11,5 @@ from typing import NamedTuple
 class Sharing(NamedTuple):
     """How all GPUs together compute a prompt's diffusion models."""
 
-    numerics: str = ""  # With any or tokens, GPUs that round differently may share a forward.
-    keeps_parts: bool = False  # ComfyUI loads the encoders and the VAEs itself.
+    mixes_numerics: bool = False  # GPUs that round differently may share a forward.
     has_single_forwards: bool = False  # No two forwards can run at once, so a replica would be idle.

@@ -69,9 +69,7 @@ class Placement:
     def engine(self) -> Engine:
         if self.keeps_loaders:
             return Engine.COMFYUI
-        if self.sharing.keeps_parts:
-            return Engine.VIDEO
-        return Engine.MIXED if self.sharing.numerics else Engine.AGENT
+        return Engine.MIXED if self.sharing.mixes_numerics else Engine.AGENT
 
 
 @dataclass(frozen=True)

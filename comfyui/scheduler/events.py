@@ -14,7 +14,7 @@ from .gpus import GPU, Household
 from .options import Imports, Settings
 from .placement.division import Partner, Team
 from .placement.origins import StoredOrigins
-from .placement.routes import Engine, GroupDoubt, Route
+from .placement.routes import Engine, Route
 from .queued import Held, Queued
 from .records import File
 from .retries.failures import Failure
@@ -107,7 +107,6 @@ class Tick(Event):
     needs_built_in_check: bool = False  # The smoke test awaits one, so no prompt's job takes its place.
     has_cache: bool = True  # False if ComfyUI runs with --cache-none.
     starting_guests: Mapping[str, int] = field(default_factory=dict)  # The heartbeats of each one so far, by its GPU.
-    group_doubts: Mapping[str, GroupDoubt | None] = field(default_factory=dict)  # By the Plan.shape of videos.
 
 
 @dataclass(frozen=True)
@@ -306,7 +305,6 @@ class RouteAsked(Event):
     item: Queued
     queue_length: int = 0
     waited_seconds: float = 0.0  # Since the first of these questions.
-    group_doubts: Mapping[str, GroupDoubt | None] = field(default_factory=dict)  # See Tick.
 
 
 @dataclass(frozen=True)

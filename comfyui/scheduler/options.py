@@ -30,7 +30,7 @@ class Settings:
     samples_ahead: bool = True
     uses_other_gpus: bool = False
     shares_images: bool | None = None  # None if the user has never set it.
-    divides_videos: bool | None = None  # A video may get TOKEN_NUMERICS. None if the user has not been asked.
+    divides_videos: bool | None = None  # Unequal GPUs may share a video. None if the user has not been asked.
     route: str = AUTOMATIC
     model_routes: tuple[tuple[str, str], ...] = ()  # By the name of a diffusion model's file. They override route.
     prepares_next: bool = False

@@ -32,8 +32,6 @@ def configure(state: State, event: events.SettingsRead) -> None:
         state.imports = dataclasses.replace(state.imports, skipped=())
     if not settings.uses_other_gpus:
         state.backoffs.clear(Attempt.SPEEDUP)
-    if settings.divides_videos and state.settings.divides_videos is not True and state.latest is not None:
-        route_times.forget_failures(state)  # The times of all GPUs together were those of other plans.
     state.settings = settings
     state.routing.homes = {}
     state.outdate_plans()

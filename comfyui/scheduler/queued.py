@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Container, Mapping, Sequence
 from typing import Any
 
@@ -13,6 +14,7 @@ from ..prompts import graph
 from ..prompts.graph import Prompt
 from ..prompts.plan import NO_JOB, Cut, JobPlan, Plan
 from .options import LIST_FILE
+from .placement.division import Team
 from .placement.origins import Origin
 from .placement.routes import Route
 from .reasons import Reason
@@ -114,6 +116,16 @@ class Edit:
     tried: set[str] = dataclasses.field(default_factory=set)  # The GPUs that have begun to load them.
 
 
+@dataclasses.dataclass
+class SharedSampler:
+    """The running sampler, while it has a team."""
+
+    node: str
+    team: Team
+    began: float
+    first_question: float = math.inf  # The time at which ComfyUI was ready for its first step.
+
+
 @dataclasses.dataclass(eq=False)
 class Running:
     """The prompt whose turn it is."""
@@ -153,12 +165,19 @@ class Running:
     is_delegated: bool = False  # A job or a chosen GPU computes its samplers.
     has_declined_job: bool = False
     has_divided_steps: bool = False  # Its times are not those of ComfyUI alone.
-    helping_partner: str = ""  # The GPU that has computed some of those steps.
-    sharing_began: float = 0.0  # Of the running sampler.
-    partner_job: Job | None = None  # It computes rows of the running sampler's steps.
-    partner_obstacle: str = ""  # A clause on why ComfyUI computes all further rows itself.
+    helping_partners: set[str] = dataclasses.field(default_factory=set)  # They have computed some of those steps.
+    preloading_partners: set[str] = dataclasses.field(default_factory=set)  # They have had a preload during its turn.
+    shared_sampler: SharedSampler | None = None
+    partner_jobs: dict[str, Job] = dataclasses.field(default_factory=dict)  # By GPU: those for that sampler.
+    partner_obstacle: str = ""  # A clause on why ComfyUI computes all further steps alone.
     waited_seconds: float = 0.0  # For results that had not arrived.
     offered: set[str] = dataclasses.field(default_factory=set)  # The digests of its nodes that have run.
+
+    def list_awaited_gpus(self) -> set[str]:
+        """Returns the GPUs whose children must start and stay, because it waits for them."""
+        teams = (self.route.team, self.shared_sampler.team if self.shared_sampler else None)
+        gpus = {gpu for team in teams if team and team.divides_tokens for gpu in team.list_gpus()}
+        return {self.chosen_gpu, *(() if self.partner_obstacle else gpus)} - {""}
 
     def list_members(self) -> set[str]:
         """Returns the GPUs that have computed its steps on the cluster. It is empty until an answer names one."""

@@ -59,21 +59,10 @@ class Reason(enum.Enum):
     PINNED_ELSEWHERE = "the prompt must run on another GPU than {place}"
     WAS_SLOWER = "the other GPUs made this workflow slower"
     MISPREDICTED = "earlier jobs of this workflow differed from their prompts"
-    PREPARES_NEXT = "the other GPUs prepare the next image instead"
     ONLY_AGENT = (
         "{place} cannot run it with ComfyUI's own code ({cause}), and would round differently. "
         "To accept that, choose that GPU in the menu Route"
     )
-    COULD_NOT_RESTART = "{node} may have side effects, so the prompt could not restart after the loss of a PC"
-    GROUP_UNCHECKED = (
-        "no result of {name} has been compared on all GPUs together yet, which needs a video on this GPU first. "
-        "All together would skip that check"
-    )
-    GROUP_UNCHECKABLE = (
-        "no result of {name} can be compared on all GPUs together, because {cause}. All together would skip that check"
-    )
-    GROUP_MISMATCH = "the result of {name} on all GPUs together {error}, which rounding does not explain"
-    COMFYUI_UNTIMED = "this GPU is timed alone before all GPUs share a prompt"
 
     # These say why a prompt has its route.
     CHOSEN_IN_TAB = "you chose that in the tab"
@@ -82,8 +71,8 @@ class Reason(enum.Enum):
     JOINS_QUEUE = "other prompts are waiting, so each GPU computes whole prompts"
     SAME_ROUTE = "this image had that route before"
     HAS_RESULT = "ComfyUI has its result already"
-    MEASURED_FASTER = "{place} {verb} about {speedup:.1f} times as fast"
-    EXPECTED_FASTER = "{place} {verb} expected to be faster"
+    MEASURED_FASTER = "{place} is about {speedup:.1f} times as fast"
+    EXPECTED_FASTER = "{place} is expected to be faster"
     REMOTE_FILE = "{name} is only on {pcs}"
     OUT_OF_MEMORY = "this GPU has run out of memory with this size"
     EXCEEDS_RAM = "the models exceed this PC's GPU and RAM"
@@ -101,16 +90,18 @@ class Reason(enum.Enum):
 
     # These say why ComfyUI computes a prompt that another GPU was to compute.
     SLOW_ADOPTION = "ComfyUI needs as long to run this workflow with finished steps as to compute them"
-    SHARES_STEPS = "this GPU and {gpu} can each compute a part of every step"
-    SHARED_STEPS = "{gpu} has computed a part of its steps"
+    SHARES_STEPS = "{gpus} can each compute a part of every step"
+    SHARED_STEPS = "{gpus} {verb} computed a part of its steps"
     PARTNER_LEFT = "ComfyUI computes the steps without {gpu}, because {cause}"
+    TOKENS_REFUSED = "its forwards cannot be divided by tokens: {cause}"
+    TOKENS_TOO_SLOW = "a divided block was not faster, so the GPUs' PCIe slots are too slow for this model"
     NO_DIVISION = "its steps have no parts that two GPUs could share"
     NO_KEY = "of {cause}"
     COUPLED_ROWS = "{patch} may need all parts of a step on one GPU"
     OTHER_SAMPLING = "its child has {difference}"
     ROWS_TOO_LATE = "ComfyUI is faster than waiting for {gpu}"
     ROWS_UNREADABLE = "its answer cannot be read ({error})"
-    MAY_NOT_REPEAT = "this image may not repeat, because ComfyUI has computed some of {gpu}'s part of its steps"
+    MAY_NOT_REPEAT = "this image may not repeat, because ComfyUI has computed a part of its steps without {gpu}"
     JOB_FAILED = "its job on {gpu} ended: {error}"
     JOB_LOST = "its job on {gpu} has ended with its process"
     JOB_WITHOUT_RESULT = "its job has ended without a result"
@@ -171,7 +162,6 @@ class Reason(enum.Enum):
     JOB_LEFT_OUT = "its job on {gpu} ended, because {absence}"
     JOB_LOST_WITH_PC = "its job on {gpu} was lost with its PC"
     JOB_MISPREDICTED = "a job has differed from its prompt"
-    NOT_SHARED = "only {place} computed"
     RESULT_LOST = "its decoded result was lost on its way"
     GPU_UNUSABLE = "{gpu} cannot use its GPU"
     GPU_EXCLUDED = "{gpu} has failed a check"
@@ -227,9 +217,6 @@ class Reason(enum.Enum):
     MAY_HAVE_SIDE_EFFECTS = "must run before a model in ComfyUI, and may have side effects"  # It follows a node's name.
     MAY_BE_LISTED = "{cause}. To let ComfyUI run it early, add the line {name} to {file} in ComfyUI's user folder"
     SOME_EARLY_INPUTS = "a queued prompt is not sampled ahead whole: {cause}"
-    IMAGES_RETURN = (
-        "ComfyUI computes single images of the workflow with {files} itself again, because the cluster {cause}."
-    )
     WORKFLOW_RETURNS = "ComfyUI computes the workflow with {files} itself again, because the cluster {cause}."
     SLOWER = "was slower {count} times in a row. It last took {seconds:.1f} s instead of {alone:.1f} s"
     NO_OTHER_ROUTE = "No other GPU can take it now. {advice}"

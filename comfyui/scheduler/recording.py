@@ -53,7 +53,7 @@ def _describe_origin(state: State, running: Running, node: str, made: Origin) ->
     has_run = node in running.origins
     cached_members = state.origins.cached_members.get(running.item.name_sampling(node), set())
     members = running.members.get(node, set()) if has_run else cached_members
-    origin = origins.remove_partner(made)
+    origin = origins.remove_team(made)
     seconds = running.sampler_seconds.get(node) if has_run else None
     if origin.key.startswith(TOGETHER) or origin != made and len(members) > 1:
         gpus = tuple(map(name_place, sorted(members))) or running.answering_gpus.get(node) or (origin.name,)

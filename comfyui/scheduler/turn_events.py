@@ -67,7 +67,7 @@ def begin(state: State, event: events.PromptBegan) -> None:
 
 def restart(state: State, running: Running, event: events.PromptRestarted) -> None:
     """Gives a prompt a new turn after a lack of memory. Its finished samplers keep their origins."""
-    partners.drop_job(state, running, "its prompt has run out of memory")
+    partners.drop_jobs(state, running, "its prompt has run out of memory")
     if running.job is not None:
         jobs.drop(state, running.job, "its prompt has run out of memory")
     state.turn_changes += 1
@@ -263,7 +263,7 @@ def end(state: State, running: Running, event: events.PromptEnded) -> None:
     state.last_use = state.now
     state.queue_length = len(event.waiting_ids)
     state.has_succeeded = event.is_success and not plan.is_empty
-    partners.drop_job(state, running, "its prompt has ended")
+    partners.drop_jobs(state, running, "its prompt has ended")
     _learn_times(state, running, event)
     route_learning.learn(state, running, event)
     if not event.is_success:

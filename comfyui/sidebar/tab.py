@@ -107,6 +107,7 @@ def _describe_route(route: Content, has_space: bool) -> Route:
     """has_space is false while an alert or a progress bar takes the space of the comparison."""
     menu = {name: route[name] for name in ("choice", "model", "is_for_model")}
     menu["asks_about_videos"] = route.get("asks_about_videos", False)
+    menu["offers_together"] = route.get("offers_together", False)
     choices = tuple(Choice(choice["value"], shorten(choice["label"])) for choice in route["choices"])
     upcoming = route["next"]
     if upcoming is None:

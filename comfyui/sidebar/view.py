@@ -121,6 +121,7 @@ class Route:
     model: str
     is_for_model: bool
     asks_about_videos: bool
+    offers_together: bool  # One click chooses All together.
     title: str
     is_preview: bool = False  # It describes the open workflow, and not the last prompt.
     place: str = ""  # It is here, elsewhere or together, or "" without a prompt.

@@ -28,6 +28,9 @@ import { mountSummary, SETTLE_MILLISECONDS } from "./view.js";
 
 const VIDEO_QUESTION =
   "May GPUs that round differently compute one video together? That can be faster, and changes small details.";
+const TOGETHER_OFFER =
+  "The GPUs of all your PCs together are expected to be faster with this model. That changes small details.";
+const ALL_TOGETHER = "together";
 
 /**
  * Returns the menu's entry for a stored value, also if the server does not offer it.
@@ -138,6 +141,19 @@ function drawVideoQuestion(save) {
 }
 
 /**
+ * @param {Save} save
+ * @param {() => string} readModel It returns the model of the next prompt.
+ */
+function drawTogetherOffer(save, readModel) {
+  const choose = drawButton("Use All together", () => {
+    const model = readModel();
+    return save((stored) => chooseInMenu(stored, model, ALL_TOGETHER));
+  });
+  const actions = element("div", "distorch-actions", choose);
+  return element("div", "distorch-together-offer", element("p", "distorch-soft", TOGETHER_OFFER), actions);
+}
+
+/**
  * Returns the element with the route, and the function that updates it. Null hides it.
  * @param {() => unknown} refresh It reads the tab's content again.
  */
@@ -148,7 +164,9 @@ export function mountRoute(refresh) {
   const failure = element("p", "distorch-warning");
   const menu = mountMenu(save);
   const question = drawVideoQuestion(save);
-  const root = element("section", "distorch-route", title, next.root, warning, menu.root, question, failure);
+  let model = "";
+  const offer = drawTogetherOffer(save, () => model);
+  const root = element("section", "distorch-route", title, next.root, warning, menu.root, question, offer, failure);
   const showWarning = redrawOnChange(warning, (/** @type {string} */ text) =>
     text ? [element("p", "distorch-limit distorch-route-warning", isolated(text))] : [],
   );
@@ -180,7 +198,9 @@ export function mountRoute(refresh) {
   function update(route) {
     root.hidden = !route;
     question.hidden = !route?.asks_about_videos;
+    offer.hidden = !route?.offers_together;
     if (!route) return;
+    model = route.model;
     // A new PC may have a file for whose absence ComfyUI has refused the open workflow.
     if (!route.is_preview && shownChoices !== JSON.stringify(route.choices)) expireReport();
     shownChoices = JSON.stringify(route.choices);

@@ -16,7 +16,8 @@ import { drawButton, drawFix, element, isolated, pair, redrawOnChange } from "./
  * @typedef {RowDetails & { key: string, name: string, model: string, status: Status, is_on: boolean | null }} Row
  * @typedef {{ setting: string, label: string, is_on: boolean, hint: string }} Switch
  * @typedef {{ value: string, label: string }} Choice
- * @typedef {{ choice: string, choices: Choice[], model: string, is_for_model: boolean, asks_about_videos: boolean }} Menu
+ * @typedef {{ asks_about_videos: boolean, offers_together: boolean }} Questions
+ * @typedef {Questions & { choice: string, choices: Choice[], model: string, is_for_model: boolean }} Menu
  * @typedef {{ title: string, headline: string, comparison?: string[], times: Bar[], details: string[] }} Summary
  * @typedef {Menu & Summary & { is_preview: boolean, place: string, reason: string, warning: string }} Route
  * @typedef {Summary & { text: string, is_queue: boolean }} Gain

@@ -5,32 +5,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Container, Sequence
+from collections.abc import Collection, Container, Sequence
 from typing import Any, Protocol
 
-from ..prompts.graph import Link
 from ..scheduler.gpus import GPU, Household
-from ..scheduler.placement.routes import GroupDoubt
 from ..scheduler.queued import Queued
 from ..scheduler.workers.job import Job, Reference
 from .processes.repeats import Repeat
 from .protocol.messages import KernelFault
-
-
-class GroupChecks(Protocol):
-    """The check of all GPUs together, which a video needs before it moves there for speed."""
-
-    divides_videos: bool  # The dispatcher copies that setting here.
-
-    def find_doubt(self, item: Queued, household: Household) -> GroupDoubt | None: ...
-
-    def verify(self, item: Queued, node: str, household: Household, find_output: Callable[[Link], Any]) -> None:
-        """Raises an error if the cluster must not compute a node. find_output reads ComfyUI's cache."""
-
-    def refuse_failed(self, item: Queued, node: str, household: Household) -> None:
-        """Is like verify, but accepts a model without an outcome."""
-
-    def forget_failures(self) -> None: ...
 
 
 class StoredProofs(Protocol):
@@ -49,9 +31,6 @@ class StoredProofs(Protocol):
 
 class Checks(Protocol):
     """Any thread may call these methods. None is called under the dispatcher's lock."""
-
-    @property
-    def group(self) -> GroupChecks: ...
 
     @property
     def proofs(self) -> StoredProofs: ...

@@ -29,7 +29,6 @@ from ...cluster.endpoint import state as endpoint_state
 from ...comfy_internals.host import interrupt, progress
 from ...scheduler import actions, events
 from ...scheduler.gpus import Household
-from ...scheduler.placement.routes import GroupDoubt
 from ...scheduler.queued import Queued
 from ...scheduler.records import Record
 from ...scheduler.retries import failures
@@ -197,13 +196,6 @@ class Dispatcher:
         usage = self.claims.read_usage(self.effects.children.reports.list_unconfirmed())
         guests = self.effects.guests
         return usage._replace(unconfined_guests=guests.unconfined, guest_pcs=guests.list_connected_pcs())
-
-    def judge_videos(self, *items: Queued | None) -> dict[str, GroupDoubt | None]:
-        """Returns the value of Tick.group_doubts for some prompts. A later one replaces an earlier one of its shape."""
-        household, divides_videos = self.query(lambda state: (state.household, state.settings.divides_videos))
-        self.checks.group.divides_videos = bool(divides_videos)
-        videos = (item for item in items if item is not None and item.plan.is_video and household.others)
-        return {item.plan.shape: self.checks.group.find_doubt(item, household) for item in videos}
 
     def read_household(self) -> Household:
         """Asks the cluster for its GPUs now. It raises ClusterError."""

@@ -144,7 +144,6 @@ class Poller:
             needs_built_in_check=dispatcher.effects.needs_built_in_check,
             has_cache=settings.has_cache(),
             starting_guests=dispatcher.effects.guests.count_start_messages(),
-            group_doubts=dispatcher.judge_videos(*dispatcher.query(lambda state: (state.latest, state.preview))),
         )
 
 

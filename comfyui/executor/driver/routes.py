@@ -61,7 +61,6 @@ def serve(server: Any, dispatcher: Dispatcher) -> None:
         return web.json_response({})
 
     async def retry(_: web.Request) -> web.Response:
-        await asyncio.to_thread(dispatcher.checks.group.forget_failures)
         await asyncio.to_thread(dispatcher.post, events.RetryRequested())
         return web.json_response({})
 

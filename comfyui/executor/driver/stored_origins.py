@@ -34,8 +34,14 @@ def write(stored: StoredOrigins) -> None:
     FILE.write(format_content(stored))
 
 
+def _parse_origin(key: Any, name: Any, engine: Any, shares: Any = "") -> Origin:
+    """The engine "video" is gone. Such a video returns to all GPUs together, and its shares make the history warn."""
+    if engine == "video":
+        return Origin(str(key), str(name), Engine.MIXED, "unknown")
+    return Origin(str(key), str(name), Engine(engine), str(shares))
+
+
 def parse(content: Any) -> StoredOrigins:
-    listed = content["origins"]
-    origins = [Origin(str(key), str(name), Engine(engine), *map(str, shares)) for key, name, engine, *shares in listed]
+    origins = [_parse_origin(*fields) for fields in content["origins"]]
     samplings = list(content["samplings"].items())[-MAX_ORIGINS:]
     return StoredOrigins(str(content["salt"]), {digest: origins[number] for digest, number in samplings})

@@ -8,7 +8,7 @@ from __future__ import annotations
 import concurrent.futures
 import logging
 from collections.abc import Callable, Collection
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import comfy.model_management
 
@@ -18,7 +18,6 @@ from ...prompts import graph
 from ...prompts.plan import Mode
 from ...scheduler import actions, events
 from ...scheduler.gpus import GPU
-from ...scheduler.placement.routes import Engine
 from ...scheduler.workers.job import Job
 from ...workers.hardware import memory
 from ...workers.job_data.preparation import JobData
@@ -32,7 +31,7 @@ from ..substituter import Substituter
 from .adopted_job import AdoptedJob
 from .alone import Alone
 from .shared_forward import SharedForward
-from .split_model import SplitModel, VideoGroup
+from .split_model import SplitModel
 from .way import Way
 
 log = logging.getLogger("distorch")
@@ -65,15 +64,15 @@ class WayChooser:
         self._item = running.item
         self._plan = running.item.plan
 
-    def choose(self, cache: Any, must_stay: bool) -> tuple[Way, KeptFiles]:
+    def choose(self, must_stay: bool) -> tuple[Way, KeptFiles]:
         """must_stay keeps ComfyUI's loaders."""
         if self._running.has_returned:
             return Alone(self._dispatcher, self._running), ()
         data, placed = self._ask_placement(must_stay)
         self._running.route = placed.route
-        return self._make_way(placed, data, cache), placed.kept_files
+        return self._make_way(placed, data), placed.kept_files
 
-    def _make_way(self, placed: actions.Placed, data: JobData | None, cache: Any) -> Way:
+    def _make_way(self, placed: actions.Placed, data: JobData | None) -> Way:
         dispatcher = self._dispatcher
         running = self._running
         placement = placed.placement
@@ -86,8 +85,6 @@ class WayChooser:
         if placement.keeps_loaders:
             assert data is not None
             return AdoptedJob(dispatcher, running, self._substituter, self._tracer, placement, data)
-        if placement.engine is Engine.VIDEO and not placed.route.is_needed:
-            return VideoGroup(dispatcher, running, self._substituter, placement, cache)
         return SplitModel(dispatcher, running, self._substituter, placement)
 
     def request_direct_job(self, gpu: GPU | None, returned: graph.Link | None = None) -> JobData | None:

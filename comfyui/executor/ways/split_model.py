@@ -15,7 +15,7 @@ from ...errors import ClusterError
 from ...prompts import graph
 from ...scheduler import events
 from ...scheduler.actions import Placement
-from ...scheduler.placement.routes import Cause, Engine
+from ...scheduler.placement.routes import Engine
 from ...scheduler.queued import Inputs
 from ...scheduler.timing.estimates import TOGETHER
 from ...scheduler.timing.forecast import HERE
@@ -64,11 +64,7 @@ class SplitModel(Way):
                 stack.enter_context(endpoint_state.waiter.watching(self._dispatcher.explain_gpu_loss))
                 if self._may_return and not self._running.first_run.find_unrepeatable(node):
                     stack.enter_context(endpoint_state.waiter.disabled())
-            self._check(node)
             return await call(instance, inputs)
-
-    def _check(self, node: str) -> None:
-        """Raises an error if the cluster must not compute a node."""
 
     def describe_sampling(self, sampler: str) -> events.SamplingEnded:
         placement = self._placement
@@ -93,27 +89,3 @@ class SplitModel(Way):
         reason = self._running.fallback_reason = restart.describe_cause(error, self._placement.gpu)
         log.warning("distorch: the prompt restarts with ComfyUI's own models after a failure of %s: %s", name, reason)
         return Restart(None, reason)
-
-
-class VideoGroup(SplitModel):
-    """All GPUs together compute a video that ComfyUI could compute alone. So their result must pass a check."""
-
-    def __init__(
-        self, dispatcher: Dispatcher, running: RunningPrompt, substituter: Substituter, placement: Placement, cache: Any
-    ) -> None:
-        super().__init__(dispatcher, running, substituter, placement)
-        self._cache = cache
-
-    def _check(self, node: str) -> None:
-        """A picked video returns without a check, but not to a model that has failed one."""
-        if not self._may_return:
-            return
-        household = self._dispatcher.query(lambda state: state.household)
-        if self._running.route.cause is Cause.SPEED:
-            self._dispatcher.checks.group.verify(self._item, node, household, self._read_output)
-        else:
-            self._dispatcher.checks.group.refuse_failed(self._item, node, household)
-
-    def _read_output(self, link: graph.Link) -> Any:
-        node, socket = link
-        return self._cache.get_local(node).outputs[socket][0]

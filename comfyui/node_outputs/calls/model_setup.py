@@ -40,7 +40,7 @@ def wrapping(patcher: Any, wrappers: Mapping[str, Callable[..., Any]]) -> Iterat
 
 
 def _list_own(wrappers: Mapping[str, Any], kind: str) -> list[Any]:
-    """The checks of a worker and of the video group may record the same forward."""
+    """Several checks may record the same forward."""
     return list(wrappers.get(kind, {}).get(WRAPPER_KEY, ()))
 
 

@@ -61,7 +61,7 @@ def _is_reserved(state: State, gpu: str) -> bool:
     running = state.running
     if running is None:
         return False
-    if running.route.partner is not None and running.route.partner.gpu == gpu:
+    if running.route.team is not None and gpu in running.route.team.list_gpus():
         return True
     if running.route.gpu == gpu:
         return not running.has_had_chosen_job

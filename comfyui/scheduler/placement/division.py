@@ -5,10 +5,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 MAX_PARTNERS = 3
 MIN_TOKENS = 1024  # A forward with fewer tokens is not divided by tokens.
+# The exchanges of a forward on two equal GPUs take this time, plus this fraction of the forward on one GPU. Both are
+# fitted to the operations and bytes of six full-size models, with PCIe 4.0 x8. The first divided block is then timed.
+EXCHANGE_SECONDS = 0.1
+EXCHANGE_FRACTION = 0.03
 
 
 class Partner(NamedTuple):
@@ -31,6 +36,9 @@ class Team(NamedTuple):
         others = [partner.percent for partner in self.partners]
         return (100 - sum(others), *others)
 
+    def list_gpus(self) -> list[str]:
+        return [partner.gpu for partner in self.partners]
+
 
 class Division(NamedTuple):
     other_parts: int  # The partner computes so many of the last parts.
@@ -42,3 +50,21 @@ def divide(parts: int, percent: int) -> Division:
     slowdown = (100 - percent) / percent
     divisions = (Division(count, parts / max(parts - count, count * slowdown)) for count in range(1, parts))
     return max(divisions, key=lambda division: division.speedup, default=Division(0, 1.0))
+
+
+def share_tokens(slowdowns: Sequence[float]) -> list[int]:
+    """Returns the percent of each partner. A slowdown is a partner's time divided by ComfyUI's."""
+    speed_sum = 1 + sum(1 / slowdown for slowdown in slowdowns)
+    return [max(1, int(100 / (slowdown * speed_sum))) for slowdown in slowdowns]
+
+
+def forecast_forward(whole_seconds: float, slowdowns: Sequence[float]) -> float:
+    """Returns the seconds of a forward that is divided by tokens, given its time in ComfyUI alone.
+
+    The GPU with the smallest share receives the most keys and values, so it decides the time of the exchanges.
+    """
+    percents = share_tokens(slowdowns)
+    shares = [percent / 100 for percent in (100 - sum(percents), *percents)]
+    seconds = [whole_seconds * slowdown for slowdown in (1.0, *slowdowns)]
+    exchange_seconds = 2 * (1 - min(shares)) * (EXCHANGE_SECONDS + EXCHANGE_FRACTION * min(seconds))
+    return max(share * each for share, each in zip(shares, seconds)) + exchange_seconds

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ...prompts.plan import Mode, Plan
+from ...sentences import join_gpus
 from .. import options, records
 from ..events import PromptEnded
 from ..queued import EVERY_GPU, Queued, Running
@@ -56,18 +57,19 @@ def explain_result(running: Running, end: PromptEnded) -> tuple[str, str]:
         return job.gpu, reason if running.job else Reason.PARTLY_USED(cause=reason)
     if running.gpu:
         return running.gpu, route.reason if route.gpu else Reason.CHOSEN_GPU()
-    if running.chosen_gpu not in ("", EVERY_GPU) and route.partner is None and not end.is_success:
+    if running.chosen_gpu not in ("", EVERY_GPU) and route.team is None and not end.is_success:
         return running.chosen_gpu, route.reason if route.gpu else Reason.CHOSEN_GPU()  # It has waited for that GPU.
     if plan.mode is Mode.SHARED and end.is_substituted:
         return records.CLUSTER, route.reason
     if plan.mode is Mode.EXPLICIT and plan.loaders:
         return records.CLUSTER, Reason.EXPLICIT_LOADER()
-    if running.helping_partner and not running.partner_obstacle:
-        return records.COMFYUI, Reason.SHARED_STEPS(gpu=running.helping_partner)
-    if route.partner is not None and not end.is_success:
+    if running.helping_partners and not running.partner_obstacle:
+        gpus = sorted(running.helping_partners)
+        return records.COMFYUI, Reason.SHARED_STEPS(gpus=join_gpus(gpus), verb="have" if gpus[1:] else "has")
+    if route.team is not None and not end.is_success:
         return records.COMFYUI, route.reason
-    if route.partner is not None:
-        gpu = route.partner.gpu
+    if route.team is not None:
+        gpu = join_gpus(route.team.list_gpus())
         cause = Reason.MUST_LOAD(place=gpu) if running.has_divided_steps else Reason.NO_DIVISION()
         return records.COMFYUI, Reason.PARTNER_LEFT(gpu=gpu, cause=cause)
     return records.COMFYUI, running.local_reason

@@ -9,7 +9,6 @@ model. A *backend* is either of them. Household.usable has left out the absent a
 
 from __future__ import annotations
 
-import dataclasses
 from typing import TYPE_CHECKING
 
 from ...prompts.plan import JobPlan, Mode, Plan, SplitPlan, WorkerKind
@@ -17,9 +16,10 @@ from ...prompts.refusals import Refusal
 from ..queued import Queued
 from ..reasons import Clause, Reason
 from ..retries import backoffs
-from ..timing.estimates import TOGETHER, Estimates
+from ..timing.estimates import Estimates
 from ..timing.forecast import HERE
-from .routes import Engine, GroupDoubt, Option, name_place
+from .division import Team
+from .routes import Engine, Option, name_place
 
 if TYPE_CHECKING:
     from ..gpus import GPU
@@ -161,6 +161,17 @@ def check_partner(state: State, plan: Plan, gpu: str) -> Clause | None:
     return Reason.NEEDS_NODE_OUTPUTS() if job is None or job.has_unknown_work else None
 
 
+def check_team(state: State, plan: Plan, team: Team) -> str:
+    """Returns a clause on why one of a team's GPUs cannot share a plan's steps, or ""."""
+    return next(filter(None, (explain_unusable_partner(state, plan, gpu) for gpu in team.list_gpus())), "")
+
+
+def explain_unusable_partner(state: State, plan: Plan, gpu: str) -> str:
+    if gpu not in state.household.others:
+        return state.household.explain_absence(gpu)
+    return check_partner(state, plan, gpu) or ""
+
+
 def check_new_partner(state: State, plan: Plan, gpu: str, option: Option) -> Clause | None:
     """Filters the partners of a sampling that has no origin yet."""
     if rejection := check_partner(state, plan, gpu) or option.obstacle:
@@ -199,8 +210,7 @@ def explain_agent(state: State, plan: Plan, gpu: str) -> Clause:
 
 def check_move(state: State, plan: Plan, place: str, engine: Engine) -> Clause | None:
     """Filters the routes that are not worth a try if ComfyUI can compute the prompt."""
-    shared = dataclasses.replace(plan, mode=Mode.SHARED)
-    if state.switch.has_returned(plan) or place == TOGETHER and state.switch.has_returned(shared):
+    if state.switch.has_returned(plan):
         return Reason.WAS_SLOWER()
     job = state.find_job(plan, place) if engine is Engine.COMFYUI else None
     if rejection := _check_all_samplers(plan, job):
@@ -211,8 +221,6 @@ def check_move(state: State, plan: Plan, place: str, engine: Engine) -> Clause |
         return Reason.MISPREDICTED()
     if rejection := check_backends(state, plan, place) or _check_failures(state, plan, place):
         return rejection
-    if place == TOGETHER and plan.is_video:
-        return _check_video_group(state, plan, engine)
     if engine is not Engine.COMFYUI:  # The kernels and formulas of agents are not ComfyUI's.
         return Reason.ONLY_AGENT(place=name_place(place), cause=explain_agent(state, plan, place))
     inputs = job.inputs if job else ()
@@ -226,18 +234,3 @@ def _check_all_samplers(plan: Plan, job: JobPlan | None) -> Clause | None:
     else:
         refusal = plan.split.left_out if isinstance(plan.split, SplitPlan) else plan.refusal
     return Reason.REFUSED(refusal=refusal) if refusal else None
-
-
-def _check_video_group(state: State, plan: Plan, engine: Engine) -> Clause | None:
-    """Filters the only split model that speed alone may choose."""
-    if state.settings.prepares_next and state.preview is not None:
-        return Reason.PREPARES_NEXT()
-    reruns = state.switch.find_reruns(plan)
-    if node := reruns.find_obstacle(filter(reruns.takes_built_model, plan.prompt)):
-        return Reason.COULD_NOT_RESTART(node=node)
-    if not state.forecast.has_timed_comfyui(plan):
-        return Reason.COMFYUI_UNTIMED()
-    if engine is not Engine.VIDEO:
-        return Reason.GROUP_UNCHECKABLE(name="its model", cause="its encoders and its VAE would have to move too")
-    doubt = state.routing.group_doubts.get(plan.shape, GroupDoubt("its model"))
-    return doubt.reason if doubt else None

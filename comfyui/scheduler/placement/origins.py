@@ -18,7 +18,7 @@ from ...prompts.plan import Plan
 from ..gpus import Household
 from ..timing.estimates import TOGETHER
 from ..timing.forecast import HERE
-from .division import Partner
+from .division import Partner, Team
 from .routes import Engine, name_place
 
 MAX_ORIGINS = 10_000
@@ -27,11 +27,14 @@ DIGEST_CHARACTERS = 16
 # ComfyUI has shared its steps. The groups are the partner's percent, = for an equal GPU or / for another, and its key.
 PARTNER_KEY = re.compile(r"\+([1-9][0-9]?)([=/])(.+)", re.DOTALL)
 PARTNER_NAME = f"{name_place(HERE)} with "
+# The key of a team that has divided tokens begins with this mark. Then it has one line of PARTNER_KEY for each partner.
+TOKENS_MARK = "#"
+NAME_SEPARATOR = " and "
 STAMP_KEY = "distorch_samplings"  # It is a key in the field extra of a saved workflow.
 
 
 class Origin(NamedTuple):
-    key: str  # HERE, a GPU.key, TOGETHER followed by a digest of the GPUs' keys, or a match of PARTNER_KEY.
+    key: str  # HERE, a GPU.key, TOGETHER followed by a digest of the GPUs' keys, or the key of a team.
     name: str  # For the user.
     engine: Engine
     shares: str = ""  # Each GPU's part of the tokens, if the result depends on that.
@@ -57,23 +60,34 @@ def make_origin(household: Household, place: str, engine: Engine) -> Origin:
     return Origin(gpu.key if gpu and gpu.key else place, place, engine)
 
 
-def make_shared_origin(partner: Partner) -> Origin:
-    key = f"+{partner.percent}{'=' if partner.is_equal else '/'}{partner.key}"
-    return Origin(key, PARTNER_NAME + partner.gpu, Engine.COMFYUI)
+def make_shared_origin(team: Team) -> Origin:
+    lines = (f"+{partner.percent}{'=' if partner.is_equal else '/'}{partner.key}" for partner in team.partners)
+    key = (TOKENS_MARK if team.divides_tokens else "") + "\n".join(lines)
+    return Origin(key, PARTNER_NAME + NAME_SEPARATOR.join(team.list_gpus()), Engine.COMFYUI)
 
 
-def read_partner(household: Household, origin: Origin) -> Partner | None:
-    """Returns None unless ComfyUI has shared that sampling's steps. The partner may be absent now."""
-    if (match := PARTNER_KEY.fullmatch(origin.key)) is None:
-        return None
-    gpu = household.look_up(match[3])
-    name = gpu.name if gpu else origin.name.removeprefix(PARTNER_NAME)
-    return Partner(name, match[3], int(match[1]), match[2] == "=")
+def _match_partners(origin: Origin) -> list[re.Match[str]]:
+    """Returns nothing unless the key is that of a valid team. It comes from a file."""
+    lines = origin.key[1:].split("\n") if origin.key.startswith(TOKENS_MARK) else [origin.key]
+    matches = [match for line in lines if (match := PARTNER_KEY.fullmatch(line))]
+    return matches if len(matches) == len(lines) and sum(int(match[1]) for match in matches) < 100 else []
 
 
-def remove_partner(origin: Origin) -> Origin:
+def read_team(household: Household, origin: Origin) -> Team | None:
+    """Returns None unless ComfyUI has shared that sampling's steps. The partners may be absent now."""
+    matches = _match_partners(origin)
+    names = iter(origin.name.removeprefix(PARTNER_NAME).split(NAME_SEPARATOR, len(matches) - 1))
+    partners = []
+    for match in matches:
+        stored_name = next(names, match[3])
+        gpu = household.look_up(match[3])
+        partners.append(Partner(gpu.name if gpu else stored_name, match[3], int(match[1]), match[2] == "="))
+    return Team(tuple(partners), origin.key.startswith(TOKENS_MARK)) if partners else None
+
+
+def remove_team(origin: Origin) -> Origin:
     """Returns an origin without the division of its steps."""
-    return LOCAL if PARTNER_KEY.fullmatch(origin.key) else origin._replace(shares="")
+    return LOCAL if _match_partners(origin) else origin._replace(shares="")
 
 
 def find_workflow_extra(extra_data: Mapping[str, Any]) -> dict[str, Any] | None:

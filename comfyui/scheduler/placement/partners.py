@@ -1,9 +1,10 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Starts the job of the running prompt's partner, and decides how long a step waits for that partner's rows.
+"""Starts the jobs of the running prompt's partners, and decides how long a step waits for them.
 
-ComfyUI divides each step in the same way whether or not the partner's child computes its rows.
+ComfyUI divides rows in the same way whether or not the partner's child computes its rows. Tokens need the whole team,
+so a step without it is computed whole.
 """
 
 from __future__ import annotations
@@ -12,103 +13,150 @@ import dataclasses
 
 from ...prompts import graph
 from ...prompts.plan import INPUT_NODE, NO_JOB, Cut, JobPlan, make_stand_in
+from ...sentences import join_gpus
 from .. import events
 from ..actions import Choice, Decision
-from ..queued import Running, list_held
+from ..queued import Running, SharedSampler, list_held
 from ..reasons import Reason
-from ..retries import backoffs, stalls
+from ..retries import backoffs, failures, stalls
 from ..state import State
 from ..timing.forecast import HERE
 from ..timing.pace import Loaded
 from ..workers import checks, jobs, ownership
 from ..workers.job import Purpose
 from . import filters, schedule
-from .division import Partner
+from .division import Partner, Team
+
+# The first step of a sampler waits for a team of tokens for this fraction of the time that the team would save the
+# prompt, and at least for the time that it would save one step.
+JOINING_FRACTION = 0.25
 
 
 def begin(state: State, running: Running, event: events.SharingBegan) -> None:
-    gpu = event.partner.gpu
-    running.sharing_began = state.now
-    is_usable = gpu in state.household.others and not filters.check_partner(state, running.item.plan, gpu)
-    if is_usable and not running.partner_obstacle:
-        _start_job(state, running, event.node, event.partner)
+    running.shared_sampler = SharedSampler(event.node, event.team, state.now)
+    start_jobs(state)
+
+
+def start_jobs(state: State) -> None:
+    """Gives a job to each partner that lacks one. Each tick repeats it, so a busy child loads while ComfyUI does."""
+    running = state.running
+    sampler = running.shared_sampler if running else None
+    if running is None or sampler is None or running.partner_obstacle:
+        return
+    lacking = [partner for partner in sampler.team.partners if partner.gpu not in running.partner_jobs]
+    if lacking and not filters.check_team(state, running.item.plan, sampler.team):
+        for partner in lacking:
+            if not running.partner_obstacle:
+                _start_job(state, running, sampler, partner)
 
 
 def decide_wait(state: State, running: Running, event: events.RowsMissing) -> None:
-    """An equal GPU joins when it is ready. The first step waits for an unequal one, whose rows round differently."""
     gpu = event.partner.gpu
     running.has_divided_steps = True
-    if not running.partner_obstacle and (obstacle := _find_obstacle(state, running, event)):
-        _drop_out(state, running, gpu, obstacle)
+    sampler = running.shared_sampler = running.shared_sampler or SharedSampler(event.node, event.team, state.now)
+    sampler.first_question = min(sampler.first_question, state.now)
+    for partner in event.team.partners:
+        if not running.partner_obstacle and (obstacle := _find_obstacle(state, running, event, partner)):
+            _drop_out(state, running, event.team, partner, obstacle)
+    start_jobs(state)
+    job = running.partner_jobs.get(gpu)
     if running.partner_obstacle:
         state.outbox.add(Decision(Choice.COMPUTE, running.partner_obstacle))
-        return
-    if running.partner_job is None:  # Its child was busy.
-        _start_job(state, running, event.node, event.partner)
-    if event.saved_seconds is None and event.partner.is_equal and not _is_about_to_join(state, running, gpu):
-        state.outbox.add(Decision(Choice.COMPUTE, f"{gpu} is not ready yet", running.partner_job))
+    elif event.saved_seconds is None and not _should_await_greeting(state, running, sampler, event.partner):
+        state.outbox.add(Decision(Choice.COMPUTE, f"{gpu} is not ready yet", job))
     else:
-        state.outbox.add(Decision(Choice.WAIT, f"{gpu} computes some rows of this step", running.partner_job))
+        state.outbox.add(Decision(Choice.WAIT, f"{gpu} computes a part of this step", job))
 
 
-def _is_about_to_join(state: State, running: Running, gpu: str) -> bool:
-    """A child that has the models needs only a moment, also to end a cancelled job. A long step gains by waiting."""
+def _is_required(running: Running, node: str, team: Team) -> bool:
+    """Returns whether a picked image would differ without its team."""
+    return node in running.wanted and (team.divides_tokens or not team.partners[0].is_equal)
+
+
+def _should_await_greeting(state: State, running: Running, sampler: SharedSampler, partner: Partner) -> bool:
+    """Returns whether a step waits for a child that has not joined yet.
+
+    An unequal GPU's rows round differently, so they are always awaited. An equal GPU's rows are awaited only if its
+    child has the models. A team of tokens loads while ComfyUI does, so its wait begins only when ComfyUI is ready.
+    """
     plan = running.item.plan
     route = running.route
-    child = state.pool.find_own(gpu)
-    if child is None or not route.shared_seconds or HERE not in route.times:
+    team = sampler.team
+    if _is_required(running, sampler.node, team) or not team.divides_tokens and not partner.is_equal:
+        return True
+    if not route.shared_seconds or HERE not in route.times:
         return False
-    is_available = child.job is None or child.job is running.partner_job or child.job.is_done
-    has_models = state.pool.find_loaded(gpu, state.epoch) == Loaded.of(plan)
-    saved_seconds = (route.times[HERE].seconds - route.shared_seconds) / max(1, plan.steps)
-    return is_available and has_models and schedule.is_worth_waiting(saved_seconds, state.now - running.sharing_began)
+    saved_seconds = route.times[HERE].seconds - route.shared_seconds
+    saved_per_step = saved_seconds / max(1, plan.steps)
+    if team.divides_tokens:
+        return state.now - sampler.first_question < max(saved_per_step, JOINING_FRACTION * saved_seconds)
+    if (child := state.pool.find_own(partner.gpu)) is None:
+        return False
+    is_available = child.job is None or child.job is running.partner_jobs.get(partner.gpu) or child.job.is_done
+    has_models = state.pool.find_loaded(partner.gpu, state.epoch) == Loaded.of(plan)
+    return is_available and has_models and schedule.is_worth_waiting(saved_per_step, state.now - sampler.began)
 
 
 def end(state: State, running: Running, event: events.SharingEnded) -> None:
-    if event.has_other_model and event.partner.gpu in state.pool.local_direct_gpus:
+    team = event.team
+    suspects = [event.culprit.gpu] if event.culprit else team.list_gpus()
+    if event.has_other_model and not state.pool.local_direct_gpus.isdisjoint(suspects):
         state.epoch += 1  # The child may have cached a file that was replaced. A guest finds files by their content.
-    if not event.partner.is_equal:
-        state.routing.unequal_partners.add(event.partner.gpu)
-    if (job := running.partner_job) is not None and job.pace.done > 1 and not event.obstacle:  # One is its greeting.
-        checks.accept_as_proof(state, job)
-        running.helping_partner = job.gpu
+    state.routing.unequal_partners.update(partner.gpu for partner in team.partners if not partner.is_equal)
+    ended = dict(running.partner_jobs)
+    for gpu, job in ended.items():
+        has_helped = job.pace.done > 1 or team.divides_tokens and gpu in running.list_members()  # One is its greeting.
+        if has_helped and not event.obstacle:
+            checks.accept_as_proof(state, job)
+            running.helping_partners.add(gpu)
+        if team.divides_tokens and not event.obstacle:  # A whole prompt would fill the RAM, and delay the next Run.
+            state.switch.note_idle_warm_up(job.plan, gpu)
     if event.obstacle and not running.partner_obstacle:
-        _drop_out(state, running, event.partner.gpu, event.obstacle)
+        _drop_out(state, running, team, event.culprit, event.obstacle)
     running.chosen_gpu = ""
-    drop_job(state, running, "its sampling has ended")
-    if event.is_stale and job is not None:
-        jobs.restart_child(state, job, f"it is outdated: {event.obstacle}")
+    drop_jobs(state, running, "its sampling has ended")
+    for gpu in suspects if event.is_stale else ():
+        if gpu in ended:
+            jobs.restart_child(state, ended[gpu], f"it is outdated: {event.obstacle}")
 
 
-def drop_job(state: State, running: Running, reason: str) -> None:
-    if running.partner_job is not None:
-        jobs.drop(state, running.partner_job, reason)
-        running.partner_job = None
+def drop_jobs(state: State, running: Running, reason: str) -> None:
+    for job in running.partner_jobs.values():
+        jobs.drop(state, job, reason)
+    running.partner_jobs = {}
+    running.shared_sampler = None
 
 
-def _drop_out(state: State, running: Running, gpu: str, obstacle: str) -> None:
-    """Leaves all further rows of the running prompt to ComfyUI."""
+def _drop_out(state: State, running: Running, team: Team, culprit: Partner | None, obstacle: str) -> None:
+    """Leaves all further steps of the running prompt to ComfyUI. Without a culprit, the cause is the workflow."""
+    plan = running.item.plan
     running.partner_obstacle = obstacle
     running.chosen_gpu = ""
-    running.route = dataclasses.replace(running.route, partner=None)
-    running.local_reason = Reason.PARTNER_LEFT(gpu=gpu, cause=obstacle)
-    drop_job(state, running, obstacle)
-    state.backoffs.count(backoffs.identify_partner(running.item.plan, gpu), obstacle)
+    running.route = dataclasses.replace(running.route, team=None)
+    running.local_reason = Reason.PARTNER_LEFT(gpu=join_gpus(team.list_gpus()), cause=obstacle)
+    drop_jobs(state, running, obstacle)
+    if culprit is None and team.divides_tokens:
+        state.backoffs.count(backoffs.identify_tokens(plan), failures.Failure(failures.UNSHARED, obstacle, ""))
+    else:
+        state.backoffs.count(backoffs.identify_partner(plan, (culprit or team.partners[0]).gpu), obstacle)
     state.notes.report(running.local_reason)
     state.outbox.tick_soon()
 
 
-def _find_obstacle(state: State, running: Running, event: events.RowsMissing) -> str:
-    gpu = event.partner.gpu
-    job = running.partner_job
+def _find_obstacle(state: State, running: Running, event: events.RowsMissing, partner: Partner) -> str:
+    """Returns a clause on why one of a team's partners cannot continue, or "". Only the awaited one can be late."""
+    gpu = partner.gpu
+    job = running.partner_jobs.get(gpu)
     if gpu not in state.household.others:
         return state.household.explain_absence(gpu)
+    if (job is None or job.is_done) and (rejection := filters.check_partner(state, running.item.plan, gpu)):
+        return rejection
     if job is not None and job.is_done:
         return job.error or Reason.JOB_WITHOUT_RESULT()
-    if job is None and (rejection := filters.check_partner(state, running.item.plan, gpu)):
-        return rejection
-    if job is None and running.chosen_gpu and state.shortage:
+    if gpu in running.list_awaited_gpus() and state.pool.find_own(gpu) is None and state.shortage:
         return state.shortage
+    if gpu != event.partner.gpu:
+        return ""
     awaits_comfyui = job is not None and job.pace.done > 0 and event.saved_seconds is None
     if not awaits_comfyui and stalls.should_stop_waiting(state, running, gpu, job):
         return stalls.describe(gpu)
@@ -117,18 +165,18 @@ def _find_obstacle(state: State, running: Running, event: events.RowsMissing) ->
 
 def _is_worth_waiting(running: Running, event: events.RowsMissing) -> bool:
     """All steps so far count, so that one late answer does not end the sharing."""
-    is_required = event.node in running.wanted and not event.partner.is_equal
-    if event.saved_seconds is None or is_required:
+    if event.saved_seconds is None or _is_required(running, event.node, event.team):
         return True
     return schedule.is_worth_waiting(event.saved_seconds, event.waited_seconds)
 
 
-def _start_job(state: State, running: Running, sampler: str, partner: Partner) -> None:
-    """Only an unequal partner may cost a queued prompt its job, or the agent its GPU."""
+def _start_job(state: State, running: Running, sampler: SharedSampler, partner: Partner) -> None:
+    """A partner may cost a queued prompt its job, or the agent its GPU, only if the result depends on that partner."""
     gpu = partner.gpu
+    is_replaceable = partner.is_equal and not sampler.team.divides_tokens
     child = state.pool.find_own(gpu) if gpu in state.pool.direct_gpus else None
     if child is None:
-        if not partner.is_equal and running.chosen_gpu != gpu:
+        if not is_replaceable and gpu not in running.list_awaited_gpus():
             running.chosen_gpu = gpu
             state.shortage = ""  # It may be about another kind of child.
             ownership.update(state)
@@ -136,17 +184,18 @@ def _start_job(state: State, running: Running, sampler: str, partner: Partner) -
     elif child.is_idle:
         planned = state.find_job(running.item.plan, gpu, shares_steps=True) or NO_JOB
         held = list_held(running.item.plan, planned, state.held)
-        cut = _cut(planned, sampler, held) if planned.runs(sampler) else None
+        cut = _cut(planned, sampler.node, held) if planned.runs(sampler.node) else None
         if cut is None or cut.missing:
-            _drop_out(state, running, gpu, Reason.NEEDS_LOCAL_DATA())
+            _drop_out(state, running, sampler.team, partner, Reason.NEEDS_LOCAL_DATA())
             return
         running.chosen_gpu = ""
-        running.partner_job = jobs.create(state, running.item, cut, gpu, Purpose.ROWS, "it shares ComfyUI's steps")
-        jobs.prepare(state, running.partner_job, child, state.held)
-    elif (job := child.job) is not None and not job.is_done:
-        loads_same_models = job.purpose is Purpose.PRELOAD and job.plan.files == running.item.plan.files
-        if not loads_same_models and (not partner.is_equal or job.purpose is not Purpose.QUEUED):
-            jobs.drop(state, job, "the running prompt needs its GPU")
+        job = jobs.create(state, running.item, cut, gpu, Purpose.ROWS, "it shares ComfyUI's steps")
+        running.partner_jobs[gpu] = job
+        jobs.prepare(state, job, child, state.held)
+    elif (busy := child.job) is not None and not busy.is_done:
+        loads_same_models = busy.purpose is Purpose.PRELOAD and busy.plan.files == running.item.plan.files
+        if not loads_same_models and not (is_replaceable and busy.purpose is Purpose.QUEUED):
+            jobs.drop(state, busy, "the running prompt needs its GPU")
 
 
 def _cut(plan: JobPlan, sampler: str, held: set[str]) -> Cut:

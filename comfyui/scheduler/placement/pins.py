@@ -41,7 +41,7 @@ def find_choice(settings: Settings, plan: Plan) -> str:
 
 def find_place(household: Household, origin: Origin) -> str | None:
     """Returns the place that an origin means now, or None if it cannot compute."""
-    if origins.remove_partner(origin).key == HERE:
+    if origins.remove_team(origin).key == HERE:
         return HERE
     if origin.key.startswith(TOGETHER):
         return TOGETHER if household.others else None
@@ -112,8 +112,8 @@ def follow_origin(item: Queued, known: Origins, household: Household, is_cached:
         return Finding(warning=Reason.ORIGIN_ABSENT(origin=origin.name, cause=absence))
     if origin == origins.AFTER_FAILURE:
         return Finding(Pin(HERE, Cause.ORIGIN), Reason.ORIGIN_WAS_FALLBACK(origin=origin.name))
-    if place == TOGETHER and origins.make_origin(household, place, origin.engine) != origins.remove_partner(origin):
+    if place == TOGETHER and origins.make_origin(household, place, origin.engine) != origins.remove_team(origin):
         warning = Reason.ORIGIN_HAS_OTHER_GPUS(origin=origin.name)
-    elif len(set(map(origins.remove_partner, wanted))) > 1:
+    elif len(set(map(origins.remove_team, wanted))) > 1:
         warning = Reason.SEVERAL_ORIGINS()
     return Finding(Pin(place, Cause.ORIGIN, origin.engine), warning)

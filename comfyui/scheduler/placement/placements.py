@@ -79,10 +79,8 @@ def _choose(state: State, running: Running, job: Job | None, household: Househol
 
 def _place_together(state: State, plan: Plan, engine: Engine, household: Household) -> Placement:
     """The coordinator would guess from a video model's name that each step has two forwards, and load two replicas."""
-    is_video = engine is Engine.VIDEO
     sharing = Sharing(
-        numerics=route_times.choose_numerics(state, plan, engine),
-        keeps_parts=is_video,
+        mixes_numerics=engine is Engine.MIXED,
         has_single_forwards=plan.is_video and route_times.count_forwards(state, plan) == 1,
     )
     return dataclasses.replace(place_on_agent(plan, "", household), sharing=sharing)

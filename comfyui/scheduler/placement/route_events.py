@@ -27,7 +27,6 @@ from .routes import Cause, Engine, Route, Situation
 # A prompt's route waits at most so long for each of these.
 ESTIMATE_SECONDS = 1.0
 NEED_SECONDS = 10.0  # It replaces ESTIMATE_SECONDS if ComfyUI cannot compute the prompt anyway.
-QUEUE_SECONDS = 0.3  # The rest of an unannounced queue may arrive before the GPUs change their owners.
 LISTING_SECONDS = 15.0  # Soon after ComfyUI's start, one prompt waits for its earlier GPU to be listed.
 STARTUP_SECONDS = 60.0
 SAVE_SECONDS = 60.0  # The origins are stored this often during a queue.
@@ -68,7 +67,6 @@ def choose(state: State, event: events.RouteAsked) -> None:
         return
     for gpu in state.household.others if item.plan.needs_guest else ():  # A backoff could only fail this prompt.
         state.backoffs.forget(backoffs.identify_direct(item.plan, gpu))
-    state.routing.group_doubts = event.group_doubts
     subject = situations.find_subject(state, item)
     request_age = route_times.request_estimates(state, item, subject, is_at_turn=True) if subject else math.inf
     waiting = state.routing.count_waiting(state.now, event.queue_length)
@@ -98,8 +96,6 @@ def choose_after_exhaustion(state: State, running: Running, event: events.Memory
         return
     situation = situations.describe(state, item, state.queue_length, is_at_turn=True)
     route = routes.choose_route(dataclasses.replace(situation, pin=None, is_required=bool(situation.awaited)))
-    if route.place == TOGETHER:  # Engine.VIDEO would leave the encoders and decoders to ComfyUI's full GPU.
-        route = dataclasses.replace(route, engine=Engine.AGENT)
     obstacle = event.obstacle or _explain_staying(state, plan, route, event.node)
     if route.place == HERE:
         advice = route_times.find_estimates(state, subject).advice
@@ -114,7 +110,7 @@ def _explain_staying(state: State, plan: Plan, route: Route, node: str) -> str:
     """Returns a clause if a route cannot take a prompt's node from ComfyUI, or ""."""
     split = plan.find_split()
     job = state.find_job(plan, route.place)
-    is_split = route.engine is Engine.AGENT
+    is_split = route.engine is not Engine.COMFYUI
     if is_split and split is None:
         return str(plan.split)
     moves_node = node in split.nodes if is_split and split else job is not None and job.runs(node)
@@ -149,8 +145,7 @@ def _find_wait_seconds(state: State, item: Queued, situation: Situation, route: 
         return ESTIMATE_SECONDS  # The cluster may not have been asked yet. If it is off, later prompts do not wait.
     if request_age < (NEED_SECONDS if situation.need else 0.0 if situation.has_waited else ESTIMATE_SECONDS):
         return math.inf
-    is_new = route_times.find_change(state, item.plan, TOGETHER, route.engine) is Change.FILES
-    return QUEUE_SECONDS if route.place == TOGETHER and route.cause is Cause.SPEED and is_new else 0.0
+    return 0.0
 
 
 def _has_other_results(state: State, item: Queued, route: Route) -> bool:
@@ -163,7 +158,7 @@ def _has_other_results(state: State, item: Queued, route: Route) -> bool:
     if pin.cause is Cause.CHOICE:
         return any(origin is not None and origin.key != made.key for origin in cached.values())
     wanted = pins.list_wanted(item, state.origins).items()
-    return any(origins.remove_partner(origin) == made and cached[node] not in (None, origin) for node, origin in wanted)
+    return any(origins.remove_team(origin) == made and cached[node] not in (None, origin) for node, origin in wanted)
 
 
 def begin(state: State, running: Running, route: Route) -> None:
@@ -176,7 +171,7 @@ def begin(state: State, running: Running, route: Route) -> None:
     waiting = state.routing.count_waiting(state.now, state.queue_length)
     running.is_single = not waiting and not state.records.has_waited(item.id)
     running.is_warm = route_times.find_change(state, plan, route.place, route.engine) is Change.NONE
-    state.routing.note_prompt(plan, running.is_single, state.records.has_waited(item.id))
+    state.routing.note_prompt()
     if route.place == HERE and route.reason:
         running.local_reason = route.reason
     if route.warning:

@@ -14,19 +14,19 @@ import math
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from ...sentences import join_gpus
 from ..reasons import Clause, Reason
 from ..timing.estimates import TOGETHER
 from ..timing.forecast import HERE
-from .division import Partner
+from .division import Team
 
 MIN_SPEEDUP = 1.25  # Another GPU must be this much faster than ComfyUI's.
-MIN_SHARED_SPEEDUP = 1.3  # Shared steps and all GPUs together need this gain.
-MIN_VIDEO_SPEEDUP = 1.15  # It suffices for Engine.VIDEO if that saves MIN_VIDEO_SAVED_SECONDS.
-MIN_VIDEO_SAVED_SECONDS = 10.0
+MIN_SHARED_SPEEDUP = 1.3  # Several GPUs need this gain to share a prompt.
+MIN_LONG_SPEEDUP = 1.15  # It suffices, except for rows, if it saves MIN_LONG_SAVED_SECONDS.
+MIN_LONG_SAVED_SECONDS = 10.0
 MIN_QUEUE_SPEEDUP = 2.0  # A queue's first prompt needs this gain to move, because ComfyUI's GPU is then idle.
 MAX_QUEUE_SPEEDUP = 4.0  # This gain always suffices, because an early first image is worth that idle time.
 MIN_SAVED_SECONDS = 1.0
-MAX_REPAYING_PROMPTS = 3  # The setup of all GPUs together must be repaid within so many prompts.
 
 
 class Engine(enum.Enum):
@@ -35,23 +35,6 @@ class Engine(enum.Enum):
     COMFYUI = "comfyui"  # ComfyUI itself, or a worker.
     AGENT = "agent"  # A split model.
     MIXED = "mixed"  # Agents whose GPUs may share a forward although they round differently.
-    VIDEO = "video"  # Agents compute only the diffusion models, and ComfyUI keeps the encoders and the VAE.
-
-
-class GroupDoubt(NamedTuple):
-    """Why all GPUs together get no video for speed."""
-
-    file: str  # Of a diffusion model.
-    mismatch: str = ""  # It completes "Its result". It is empty if there is nothing to compare yet.
-    obstacle: str = ""  # A clause on why there will be nothing to compare.
-
-    @property
-    def reason(self) -> Clause:
-        if self.mismatch:
-            return Reason.GROUP_MISMATCH(name=self.file, error=self.mismatch)
-        if self.obstacle:
-            return Reason.GROUP_UNCHECKABLE(name=self.file, cause=self.obstacle)
-        return Reason.GROUP_UNCHECKED(name=self.file)
 
 
 class Cause(enum.Enum):
@@ -93,11 +76,11 @@ class Pin(NamedTuple):
 
 
 class Sharing(NamedTuple):
-    """The best GPU with which ComfyUI could share the steps of a single prompt."""
+    """The GPUs with which ComfyUI could share the steps of a single prompt."""
 
-    partner: Partner
+    team: Team
     timing: Timing
-    is_ready: bool  # Otherwise its child must first start or load.
+    cold_gpu: str = ""  # This partner's child must first start or load, so the team cannot take this prompt.
 
 
 class Sampler(NamedTuple):
@@ -105,8 +88,8 @@ class Sampler(NamedTuple):
 
     node: str
     is_new: bool = True
-    partner: Partner | None = None  # It has shared the earlier sampling's steps.
-    needs_partner: bool = False  # That partner can compute, and ComfyUI's cache lacks the result.
+    team: Team | None = None  # It has shared the earlier sampling's steps.
+    needs_team: bool = False  # That team can compute, and ComfyUI's cache lacks the result.
 
 
 @dataclasses.dataclass(frozen=True)
@@ -126,11 +109,9 @@ class Situation:
     samplers: tuple[Sampler, ...] = (Sampler(""),)
     prepared_gpu: str = ""  # It has sampled the prompt before Run.
     sharing: Sharing | None = None
-    sharing_setback: str = ""  # A clause on why a backoff leaves a partner out.
+    sharing_setback: str = ""  # A clause on why a backoff prevents shared steps.
     current: str = HERE  # The place of the workflow's previous single prompt.
-    run_length: float = MAX_REPAYING_PROMPTS  # How many of its single prompts the user usually runs in a row.
     waiting: int = 0  # The number of prompts behind it.
-    queue_position: int = 0  # The number of prompts of its queue that ran before it.
     has_waited: bool = False  # It was queued while the previous prompt ran.
 
 
@@ -144,9 +125,9 @@ class Route:
     is_needed: bool = False  # ComfyUI lacks a file or the memory, whatever has caused this route.
     warning: str = ""  # A clause.
     cold_gpu: str = ""  # This GPU would be faster with loaded models, so it loads them meanwhile.
-    partner: Partner | None = None  # It shares the steps of ComfyUI's own model. The place is then HERE.
-    shared_seconds: float = 0.0  # The expected time with that partner, or 0 if it is unknown.
-    divisions: tuple[tuple[str, Partner], ...] = ()  # The samplers whose steps are divided, each with its partner.
+    team: Team | None = None  # It shares the steps of ComfyUI's own model. The place is then HERE.
+    shared_seconds: float = 0.0  # The expected time with that team, or 0 if it is unknown.
+    divisions: tuple[tuple[str, Team], ...] = ()  # The samplers whose steps are divided, each with its team.
     members: tuple[str, ...] = ()  # See Option.members.
     prepared_gpu: str = ""  # ComfyUI adopts the image that this GPU has sampled before Run.
     times: Mapping[str, Timing] = dataclasses.field(default_factory=dict)  # Of its place, and of the alternative.
@@ -160,11 +141,18 @@ class Route:
         """Returns the GPUs that are expected to compute steps. TOGETHER stands for an unknown group."""
         if self.prepared_gpu:
             return (self.prepared_gpu,)
-        return (HERE, self.partner.gpu) if self.partner else self.members or (self.place,)
+        return (HERE, *self.team.list_gpus()) if self.team else self.members or (self.place,)
 
 
 def name_place(place: str) -> str:
     return {HERE: "this GPU", TOGETHER: "all GPUs together"}.get(place, place)
+
+
+def is_worth_sharing(alone_seconds: float, shared_seconds: float) -> bool:
+    """Returns whether several GPUs are clearly faster than one, by tokens or as a split model."""
+    saved_seconds = alone_seconds - shared_seconds
+    min_speedup = MIN_LONG_SPEEDUP if saved_seconds >= MIN_LONG_SAVED_SECONDS else MIN_SHARED_SPEEDUP
+    return saved_seconds >= MIN_SAVED_SECONDS and alone_seconds >= min_speedup * shared_seconds
 
 
 def choose_route(situation: Situation) -> Route:
@@ -186,35 +174,36 @@ def choose_route(situation: Situation) -> Route:
 
 
 def _divide_steps(situation: Situation, route: Route) -> Route:
-    """Gives the new samplers the route's partner, and the others the partner of their earlier sampling."""
+    """Gives the new samplers the route's team, and the others the team of their earlier sampling."""
     if route.place != HERE or route.cause is Cause.CHOICE:
         return route
     divisions = []
     computing = []
     for sampler in situation.samplers:
-        if partner := route.partner if sampler.is_new else sampler.partner:
-            divisions.append((sampler.node, partner))
-            computing += [partner] if sampler.is_new or sampler.needs_partner else []
-    partner = next(iter(computing), None)
-    is_timed = partner is not None and route.partner is not None and partner.gpu == route.partner.gpu
+        if team := route.team if sampler.is_new else sampler.team:
+            divisions.append((sampler.node, team))
+            computing += [team] if sampler.is_new or sampler.needs_team else []
+    team = next(iter(computing), None)
+    is_timed = team is not None and route.team is not None and team.list_gpus() == route.team.list_gpus()
     seconds = route.shared_seconds if is_timed else 0.0
-    return dataclasses.replace(route, partner=partner, shared_seconds=seconds, divisions=tuple(divisions))
+    return dataclasses.replace(route, team=team, shared_seconds=seconds, divisions=tuple(divisions))
 
 
 def _choose_with_sharing(situation: Situation, sharing: Sharing) -> Route:
-    """The other places must beat the shared steps, even if the partner is not ready for this one prompt."""
+    """The other places must beat the shared steps, even if the team is not ready for this one prompt."""
     options = {**situation.options, HERE: dataclasses.replace(situation.options[HERE], timing=sharing.timing)}
     route = _choose(dataclasses.replace(situation, options=options))
-    gpu = sharing.partner.gpu
     if route.place != HERE or route.cause not in (Cause.SPEED, Cause.ORIGIN):
         return route
-    if not sharing.is_ready:
-        reason = Reason.MUST_LOAD(place=gpu) if route.cause is Cause.SPEED else route.reason
-        return dataclasses.replace(route, reason=reason, cold_gpu=route.cold_gpu or gpu)
-    reason = Reason.SHARES_STEPS(gpu=gpu) if route.cause is Cause.SPEED else route.reason
-    cold_gpu = "" if route.cold_gpu == gpu else route.cold_gpu
+    if sharing.cold_gpu:
+        reason = Reason.MUST_LOAD(place=sharing.cold_gpu) if route.cause is Cause.SPEED else route.reason
+        return dataclasses.replace(route, reason=reason, cold_gpu=route.cold_gpu or sharing.cold_gpu)
+    gpus = sharing.team.list_gpus()
+    names = join_gpus([name_place(HERE), *gpus])
+    reason = Reason.SHARES_STEPS(gpus=names) if route.cause is Cause.SPEED else route.reason
+    cold_gpu = "" if route.cold_gpu in gpus else route.cold_gpu
     seconds = sharing.timing.seconds
-    return dataclasses.replace(route, reason=reason, cold_gpu=cold_gpu, partner=sharing.partner, shared_seconds=seconds)
+    return dataclasses.replace(route, reason=reason, cold_gpu=cold_gpu, team=sharing.team, shared_seconds=seconds)
 
 
 def _choose(situation: Situation) -> Route:
@@ -240,12 +229,11 @@ def _choose(situation: Situation) -> Route:
 
 def _find_cold_gpu(situation: Situation, route: Route) -> str:
     """Returns the GPU that a single prompt would take instead of its route if every GPU had the models, or ""."""
-    if route.place == TOGETHER or situation.waiting or situation.has_waited:
+    if situation.waiting or situation.has_waited:
         return ""
     warm = {
         place: dataclasses.replace(option, timing=option.timing and Timing(option.timing.seconds))
         for place, option in situation.options.items()
-        if place != TOGETHER
     }
     gpu = _choose_fastest(dataclasses.replace(situation, options=warm)).gpu
     return "" if gpu == route.gpu else gpu
@@ -259,13 +247,13 @@ def _explain_pin(pin: Pin) -> str:
     return Reason.CHOSEN_IN_TAB() if pin.cause is Cause.CHOICE else Reason.SAME_ROUTE()
 
 
-def _cost(situation: Situation, place: str, prompts: float = 1.0) -> float:
-    """Returns a prompt's seconds if so many prompts share the setup. A copy always counts in full."""
+def _cost(situation: Situation, place: str) -> float:
+    """Returns a prompt's seconds with the whole setup, because a GPU could also get ready in the background."""
     option = situation.options[place]
     timing = option.timing
     if timing is None:
         return math.inf
-    return timing.seconds + timing.setup_seconds / prompts + timing.copy_seconds + option.busy_seconds
+    return timing.seconds + timing.setup_seconds + timing.copy_seconds + option.busy_seconds
 
 
 def _find_best(situation: Situation, gpus: list[str]) -> str:
@@ -301,17 +289,11 @@ def _choose_fitting(situation: Situation) -> Route:
 def _choose_fastest(situation: Situation) -> Route:
     options = situation.options
     timed = {place: option for place, option in options.items() if option.timing and not option.obstacle}
-    usable = [place for place, option in timed.items() if place != HERE and not option.doubt]
     if HERE not in timed:
         return Route(HERE, _explain_staying(situation))
-    gpus = [place for place in usable if place != TOGETHER]
+    gpus = [place for place, option in timed.items() if place not in (HERE, TOGETHER) and not option.doubt]
     best = _find_best(situation, gpus)
-    if best != HERE and not _is_clearly_faster(situation, best, HERE, _find_min_speedup(situation, best, gpus)):
-        best = HERE
-    may_share = TOGETHER in usable and _may_share(situation, [HERE, *gpus])
-    if may_share and _is_clearly_faster(situation, TOGETHER, best, _find_min_shared_speedup(situation, best)):
-        best = TOGETHER
-    if best == HERE:
+    if best == HERE or not _is_clearly_faster(situation, best, _find_min_speedup(situation, best, gpus)):
         return Route(HERE, _explain_staying(situation))
     return _make_route(situation, best, _describe_gain(situation, best), Cause.SPEED)
 
@@ -320,10 +302,9 @@ def _describe_gain(situation: Situation, place: str) -> str:
     """Only two measurements give a ratio."""
     here = situation.options[HERE].timing
     there = situation.options[place].timing
-    verb = "are" if place == TOGETHER else "is"
     if here and there and here.is_measured and there.is_measured:
-        return Reason.MEASURED_FASTER(place=name_place(place), verb=verb, speedup=here.seconds / there.seconds)
-    return Reason.EXPECTED_FASTER(place=name_place(place), verb=verb)
+        return Reason.MEASURED_FASTER(place=place, speedup=here.seconds / there.seconds)
+    return Reason.EXPECTED_FASTER(place=place)
 
 
 def _seconds(situation: Situation, place: str) -> float:
@@ -341,46 +322,21 @@ def _find_min_speedup(situation: Situation, best: str, gpus: list[str]) -> float
     return min(MAX_QUEUE_SPEEDUP, max(MIN_QUEUE_SPEEDUP, (1 + situation.waiting) / capacity))
 
 
-def _find_min_shared_speedup(situation: Situation, other: str) -> float:
-    """Returns the gain that all GPUs together need over another place."""
-    saves_enough = _seconds(situation, other) - _seconds(situation, TOGETHER) >= MIN_VIDEO_SAVED_SECONDS
-    is_video = situation.options[TOGETHER].engine is Engine.VIDEO
-    return MIN_VIDEO_SPEEDUP if is_video and saves_enough else MIN_SHARED_SPEEDUP
-
-
-def _is_clearly_faster(situation: Situation, place: str, other: str, min_speedup: float) -> bool:
-    """The current place of a single prompt only has to be faster at all, so that the route does not alternate."""
-    # One GPU can get ready in the background, but all together need ComfyUI's GPU for that.
-    prompts = min(MAX_REPAYING_PROMPTS, situation.run_length) if place == TOGETHER else 1.0
-    cost = _cost(situation, place, prompts)
-    other_cost = _cost(situation, other, prompts)
-    if _seconds(situation, place) >= _seconds(situation, other):  # A setup alone is no reason to move.
+def _is_clearly_faster(situation: Situation, gpu: str, min_speedup: float) -> bool:
+    """The current GPU of a single prompt only has to beat ComfyUI at all, so that the route does not alternate."""
+    saved_seconds = _cost(situation, HERE) - _cost(situation, gpu)
+    if _seconds(situation, gpu) >= _seconds(situation, HERE):  # A setup alone is no reason to move.
         return False
-    if place == situation.current and (place == TOGETHER or not situation.waiting):
-        return cost < other_cost
-    busy_seconds = situation.options[place].busy_seconds
-    is_lasting = min_speedup * _seconds(situation, place) + busy_seconds <= _seconds(situation, other)
-    return is_lasting and other_cost - cost >= MIN_SAVED_SECONDS
-
-
-def _may_share(situation: Situation, gpus: list[str]) -> bool:
-    """A queue is faster with one prompt on each GPU. It stays together only if loading the models would cost more."""
-    if situation.options[TOGETHER].busy_seconds:
-        return False
-    if not situation.waiting and not situation.has_waited:
-        return True
-    timings = {place: option.timing for place, option in situation.options.items() if option.timing}
-    if timings[TOGETHER].setup_seconds or situation.current != TOGETHER:
-        return False
-    apart_seconds = 1 / sum(1 / timings[gpu].seconds for gpu in gpus)
-    # A client such as SwarmUI keeps only one prompt waiting, so the earlier ones tell the length of its queue.
-    lost_seconds = (situation.queue_position + 1 + situation.waiting) * (timings[TOGETHER].seconds - apart_seconds)
-    return lost_seconds <= max(timings[gpu].setup_seconds for gpu in gpus)
+    if gpu == situation.current and not situation.waiting:
+        return saved_seconds > 0
+    busy_seconds = situation.options[gpu].busy_seconds
+    is_lasting = min_speedup * _seconds(situation, gpu) + busy_seconds <= _seconds(situation, HERE)
+    return is_lasting and saved_seconds >= MIN_SAVED_SECONDS
 
 
 def _explain_staying(situation: Situation) -> str:
     """Returns why the most promising other place is not used."""
-    others = {place: option for place, option in situation.options.items() if place != HERE}
+    others = {place: option for place, option in situation.options.items() if place not in (HERE, TOGETHER)}
     if situation.has_waited:
         return ""
     if not others:
@@ -392,17 +348,15 @@ def _explain_staying(situation: Situation) -> str:
         return next(iter(others.values())).obstacle or ""
     place = min(fitting, key=lambda each: _seconds(situation, each))
     option = others[place]
-    name = name_place(place)
     if option.timing is None or situation.options[HERE].timing is None:
         return option.doubt or Reason.NO_ESTIMATES()
-    min_speedup = _find_min_shared_speedup(situation, HERE) if place == TOGETHER else MIN_SPEEDUP
     local_seconds = _seconds(situation, HERE)
-    if min_speedup * option.timing.seconds > local_seconds:
+    if MIN_SPEEDUP * option.timing.seconds > local_seconds:
         return Reason.NO_GAIN()
     if local_seconds - option.timing.seconds < MIN_SAVED_SECONDS:
-        return Reason.SMALL_GAIN(place=name)
+        return Reason.SMALL_GAIN(place=place)
     if option.doubt:
         return option.doubt
     if situation.waiting or option.busy_seconds:
         return Reason.SERVES_QUEUE()
-    return Reason.MUST_COPY(place=name) if option.timing.copy_seconds else Reason.MUST_LOAD(place=name)
+    return Reason.MUST_COPY(place=place) if option.timing.copy_seconds else Reason.MUST_LOAD(place=place)

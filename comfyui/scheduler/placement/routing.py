@@ -5,21 +5,15 @@
 
 from __future__ import annotations
 
-import collections
-import itertools
 import math
-import statistics
-from collections.abc import Hashable, Mapping
+from collections.abc import Hashable
 from typing import NamedTuple
 
 from ...lru import LRU
-from ...prompts.plan import Plan
 from ..timing.estimates import Estimates, Subject
 from ..timing.pace import Loaded
-from .routes import MAX_REPAYING_PROMPTS, GroupDoubt
 
 MAX_SUBJECTS = 64
-RECENT_PROMPTS = 12
 ANNOUNCEMENT_SECONDS = 10.0  # An announced queue is forgotten if none of its prompts has begun by then.
 
 
@@ -34,7 +28,7 @@ class Routing:
     def __init__(self) -> None:
         self.start = 0.0  # The time of ComfyUI's start.
         self.listing_end = math.inf  # After this time, no prompt waits for the first list of the cluster's GPUs.
-        self.queue_position = 0  # The number of prompts of the present queue that have begun.
+        self.is_before_first_prompt = True
         self.readings: LRU[Subject, Reading] = LRU(MAX_SUBJECTS)
         self.requests: dict[Subject, Reading] = {}  # Those without an answer yet.
         self.loaded: dict[str, Loaded] = {}  # By place: the models that ComfyUI's replaced loaders have there.
@@ -42,18 +36,12 @@ class Routing:
         self.members: LRU[Hashable, tuple[str, ...]] = LRU(MAX_SUBJECTS)
         self.homes: dict[str, str] = {}  # By Plan.shape: the GPU that computes in place of ComfyUI, which cannot.
         self.unequal_partners: set[str] = set()  # A GPU of ComfyUI's model is among them if its runtime differs.
-        self.group_doubts: Mapping[str, GroupDoubt | None] = {}  # See Tick.
         self._announced_count = 0
         self._announcement_end = 0.0
-        self._recent: collections.deque[frozenset[str] | None] = collections.deque(maxlen=RECENT_PROMPTS)
 
     def answer(self, now: float, subject: Subject, estimates: Estimates) -> None:
         if (request := self.requests.pop(subject, None)) is not None:
             self.readings[subject] = request._replace(estimates=estimates, answer_seconds=now - request.time)
-
-    @property
-    def is_before_first_prompt(self) -> bool:
-        return not self._recent
 
     def announce_queue(self, now: float, count: int) -> None:
         self._announced_count = count
@@ -63,18 +51,6 @@ class Routing:
         """Returns the number of prompts behind the next one, including those that a client has not posted yet."""
         return max(queue_length, self._announced_count - 1 if now < self._announcement_end else 0)
 
-    def note_prompt(self, plan: Plan, is_single: bool, has_waited: bool) -> None:
-        """A whole queue counts as one interruption of the single prompts."""
+    def note_prompt(self) -> None:
         self._announced_count = 0
-        self.queue_position = self.queue_position + 1 if has_waited else 1
-        if is_single:
-            self._recent.append(plan.files)
-        elif not self._recent or self._recent[-1] is not None:
-            self._recent.append(None)
-
-    def expect_run_length(self, plan: Plan) -> float:
-        """Returns how many single prompts with a plan's models probably follow each other. It is 1 if two alternate."""
-        runs = [(files, len(list(run))) for files, run in itertools.groupby(self._recent)]
-        open_length = runs.pop()[1] if runs and runs[-1][0] == plan.files else 0
-        lengths = [length for files, length in runs if files == plan.files]
-        return max(statistics.mean(lengths), open_length + 1) if lengths else MAX_REPAYING_PROMPTS
+        self.is_before_first_prompt = False

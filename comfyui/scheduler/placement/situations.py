@@ -5,9 +5,6 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Mapping
-
 from ...prompts.plan import Plan
 from .. import options
 from ..queued import Queued
@@ -17,11 +14,9 @@ from ..state import State
 from ..timing import route_times
 from ..timing.estimates import TOGETHER, Estimates, Subject
 from ..timing.forecast import HERE
-from ..timing.pace import Change
 from ..workers.job import Purpose
-from . import filters, origins, pins, routes
-from .division import Partner
-from .routes import MIN_SHARED_SPEEDUP, Cause, Engine, Option, Pin, Route, Sampler, Sharing, Situation
+from . import filters, origins, pins, routes, teams
+from .routes import Cause, Engine, Option, Pin, Route, Sampler, Situation
 
 
 def is_automatic(state: State, item: Queued) -> bool:
@@ -89,12 +84,10 @@ def describe(state: State, item: Queued, waiting: int = 0, is_at_turn: bool = Fa
         allows_single_images=allows_single_images,
         samplers=samplers,
         prepared_gpu=_find_prepared_gpu(state, plan, pin),
-        sharing=_find_sharing(state, plan, by_place) if may_share else None,
-        sharing_setback=_explain_sharing_backoff(state, plan) if may_share else "",
+        sharing=teams.find_sharing(state, plan, by_place) if may_share else None,
+        sharing_setback=teams.explain_backoff(state, plan) if may_share else "",
         current=pins.find_place(state.household, state.origins.find_current(plan)) or HERE,
-        run_length=state.routing.expect_run_length(plan),
         waiting=waiting,
-        queue_position=state.routing.queue_position if has_waited else 0,
         has_waited=has_waited,
     )
 
@@ -104,10 +97,9 @@ def _list_samplers(state: State, item: Queued) -> tuple[Sampler, ...]:
     uncached = pins.list_uncached(item, state.origins, state.held.__contains__) if known else {}
     samplers = []
     for node in item.plan.loaders:
-        partner = origins.read_partner(state.household, known[node]) if node in known else None
-        is_present = partner is not None and partner.gpu in state.household.others
-        can_compute = partner is not None and is_present and not filters.check_partner(state, item.plan, partner.gpu)
-        samplers.append(Sampler(node, node not in known, partner, can_compute and node in uncached))
+        team = origins.read_team(state.household, known[node]) if node in known else None
+        can_compute = team is not None and not filters.check_team(state, item.plan, team)
+        samplers.append(Sampler(node, node not in known, team, can_compute and node in uncached))
     return tuple(samplers)
 
 
@@ -118,66 +110,23 @@ def _find_prepared_gpu(state: State, plan: Plan, pin: Pin | None) -> str:
     return job.gpu if pin is None or state.follows_pin(pin, plan, job.gpu) else ""
 
 
-def _find_sharing(state: State, plan: Plan, by_place: Mapping[str, Option]) -> Sharing | None:
-    """Returns None if no GPU is worth sharing steps with."""
-    here = by_place[HERE].timing
-    found = []
-    for gpu in state.household.usable:
-        timing = route_times.time_shared_steps(state, plan, gpu.name, here) if here else None
-        if timing is not None and filters.check_new_partner(state, plan, gpu.name, by_place[gpu.name]) is None:
-            percent = min(99, max(1, round(100 / (1 + state.forecast.slowdown(plan, gpu.name)))))
-            is_equal = gpu.equals_own and gpu.name not in state.routing.unequal_partners
-            partner = Partner(gpu.name, gpu.key or gpu.name, percent, is_equal)
-            found.append(Sharing(partner, timing, _is_ready_to_share(state, plan, partner)))
-    best = max(found, key=lambda each: (each.is_ready, -each.timing.seconds, each.partner.is_equal), default=None)
-    return None if best is None or _must_time_comfyui(state, plan, by_place.get(TOGETHER), best) else best
-
-
-def _must_time_comfyui(state: State, plan: Plan, together: Option | None, sharing: Sharing) -> bool:
-    """Shared steps do not time ComfyUI, so they would keep a video from all GPUs together for ever."""
-    if together is None or together.engine is not Engine.VIDEO or together.timing is None or together.obstacle:
-        return False
-    is_faster = MIN_SHARED_SPEEDUP * together.timing.seconds <= sharing.timing.seconds
-    return is_faster and not state.forecast.has_timed_comfyui(plan)
-
-
-def _explain_sharing_backoff(state: State, plan: Plan) -> str:
-    for gpu in state.household.others:
-        if cause := state.backoffs.explain(backoffs.identify_partner(plan, gpu)):
-            return Reason.PARTNER_LEFT(gpu=gpu, cause=cause)
-    return ""
-
-
-def _is_ready_to_share(state: State, plan: Plan, partner: Partner) -> bool:
-    """An equal GPU loads the models while ComfyUI does. The first step would wait for an unequal one."""
-    worker = state.pool.find_worker(partner.gpu)
-    child = state.pool.find_own(partner.gpu)
-    if child is None or not child.is_ready or not worker.owns_gpu or not worker.has_child:
-        return False
-    return partner.is_equal or route_times.find_change(state, plan, partner.gpu, Engine.COMFYUI) is not Change.FILES
-
-
 def _list_options(
     state: State, item: Queued, estimates: Estimates, pin: Pin | None, is_needed: bool, is_at_turn: bool
 ) -> dict[str, Option]:
-    """Lists all GPUs together only if speed, a need or a pin could choose them."""
+    """Lists all GPUs together only if a need or a pin could choose them."""
     plan = route_times.unshare(item.plan)
     engines = {HERE: Engine.COMFYUI}
     for gpu in state.household.others:
         has_ram = not estimates.exceeds_ram or plan.missing_files
         engines[gpu] = Engine.COMFYUI if state.has_worker(plan, gpu) and has_ram else Engine.AGENT
     is_pinned = pin is not None and pin.place == TOGETHER
-    if state.household.others and (is_needed or is_pinned or plan.is_video):
-        can_keep_parts = not plan.remote_files and not estimates.exceeds_ram
-        usual = Engine.VIDEO if plan.is_video and can_keep_parts else Engine.AGENT
+    if state.household.others and (is_needed or is_pinned):
+        usual = Engine.MIXED if route_times.make_subject(state, plan).numerics else Engine.AGENT
         engines[TOGETHER] = pin.engine if pin and pin.place == TOGETHER and pin.engine else usual
     jobs = state.list_computing_jobs() if is_at_turn else []
     waiting_keys = {other.plan.key for other in state.window} - {item.plan.key}
     serving = (job for job in jobs if job.plan.key in waiting_keys and job.purpose is not Purpose.TRIAL)
     busy = {job.gpu: state.now - job.pace.start + state.ready_in(job) for job in serving}
-    own_job = state.jobs.get(item.plan.key)
-    if busy or own_job is not None and not own_job.is_loading and not own_job.error:
-        busy[TOGETHER] = math.inf
     by_place = {}
     for place, engine in engines.items():
         listed = state.household.find(place)
@@ -185,7 +134,7 @@ def _list_options(
             timing=route_times.time_place(state, plan, place, engine, estimates),
             engine=engine,
             obstacle=filters.check_fit(state, plan, place, estimates),
-            doubt=None if place == HERE else _find_doubt(state, plan, place, engine),
+            doubt=None if place in (HERE, TOGETHER) else _find_doubt(state, plan, place, engine),
             has_failed=state.backoffs.is_suspended(backoffs.identify_route(plan, place)),
             has_failed_jobs=state.backoffs.is_suspended(backoffs.identify_work(plan, place)),
             busy_seconds=busy.get(place, 0.0),

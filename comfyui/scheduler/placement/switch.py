@@ -10,7 +10,7 @@ from __future__ import annotations
 import dataclasses
 
 from ...lru import LRU
-from ...prompts.plan import Mode, Plan
+from ...prompts.plan import Plan
 from ...prompts.reruns import Reruns
 from ..actions import Outbox
 from ..reasons import Reason
@@ -146,10 +146,7 @@ class Switch:
         """Returns whether a workflow now returns to ComfyUI. cause completes the sentence "the cluster ..."."""
         loaders = {node for listed in plan.loaders.values() for node in listed}
         files = " and ".join(sorted({plan.movable[node].name for node in loaders & plan.movable.keys()}))
-        if plan.mode is Mode.SHARED:
-            notice = Reason.IMAGES_RETURN(files=files, cause=cause)
-        else:
-            notice = Reason.WORKFLOW_RETURNS(files=files, cause=cause)
+        notice = Reason.WORKFLOW_RETURNS(files=files, cause=cause)
         if not self._backoffs.count(scope, notice):
             return False
         self._outbox.log(f"{notice} To undo that, press Try my other GPUs again in the distorch tab.")

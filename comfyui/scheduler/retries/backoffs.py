@@ -79,7 +79,7 @@ TRANSIENT_POLICIES = {
     (Attempt.DIRECT, failures.START): Policy(2, 2, MINUTE, DAY),
     (Attempt.DIRECT, failures.GPU): Policy(2, 2, MINUTE, DAY),  # Windows' second child has normal integrity.
     (Attempt.DIRECT, failures.RAM): Policy(1, 1, 10 * MINUTE, HOUR),  # A retry may slow down that PC's owner.
-    (Attempt.ROUTE, failures.UNSHARED): Policy(3, 3, HOUR, DAY),  # A replica may still have been loading.
+    (Attempt.ROUTE, failures.UNSHARED): Policy(1, 1, HOUR, DAY),  # It passes only if a game has ended.
 }
 # These backoffs describe a workflow or its nodes instead of a GPU or a child, so a change of the settings keeps them.
 ABOUT_WORKFLOWS = frozenset(
@@ -110,6 +110,11 @@ def identify_route(plan: Plan, place: str) -> Scope:
 def identify_partner(plan: Plan, gpu: str) -> Scope:
     """Stands for the route on which a GPU shares ComfyUI's steps."""
     return Scope(Attempt.ROUTE, gpu, (plan.shape, "shared steps"))
+
+
+def identify_tokens(plan: Plan) -> Scope:
+    """Stands for the route on which any team divides the tokens of one workflow at one size."""
+    return Scope(Attempt.ROUTE, work=(plan.shape, "tokens"))
 
 
 def identify_prediction(plan: Plan) -> Scope:

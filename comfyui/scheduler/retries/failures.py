@@ -33,7 +33,7 @@ ADOPTION = "adoption"  # ComfyUI compares a job's nodes with its own.
 WORKFLOW_STAGES = (PREPARE, NODE)
 # These stages of the cluster say nothing about the work itself.
 OUTAGE_STAGES = ("connection", "paused")
-UNSHARED = "unshared"  # One GPU has computed all steps of a prompt that all should share.
+UNSHARED = "unshared"  # A model, its patches, its size or the GPUs' slots do not allow a division by tokens.
 COPY = "copy"  # The cluster cannot supply a job's files, or its GPU.
 RAM = "ram"  # A guest's PC lacks RAM. Nothing reports the end of that, so such failures expire.
 

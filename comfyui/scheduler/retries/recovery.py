@@ -30,7 +30,7 @@ def recover(state: State, event: events.Event) -> None:
         if not isinstance(action, (Reply, TickSoon)):  # An immediate tick could repeat the error without end.
             state.outbox.add(action)
     if state.running is not None:
-        partners.drop_job(state, state.running, REASON)
+        partners.drop_jobs(state, state.running, REASON)
         state.running.partner_obstacle = REASON
     _follow_turn(state, event)
     state.held = {}

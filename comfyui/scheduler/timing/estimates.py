@@ -10,9 +10,8 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 TOGETHER = "*"  # It stands for all GPUs together, in place of a GPU's name.
-# These values of a spec's numerics let GPUs that round differently share a forward, which only the user can allow.
+# This value of a spec's numerics lets GPUs that round differently share a forward, which only the user can allow.
 ANY_NUMERICS = "any"
-TOKEN_NUMERICS = "tokens"
 
 
 class Estimate(NamedTuple):
@@ -40,4 +39,4 @@ class Subject(NamedTuple):
 
     shape: str  # See Plan.shape.
     forwards_per_step: int
-    numerics: str  # Of all GPUs together: ANY_NUMERICS, TOKEN_NUMERICS, or "" for the default.
+    numerics: str  # Of all GPUs together: ANY_NUMERICS, or "" for the default.

@@ -201,6 +201,12 @@ class Forecast:
         """Returns the measured time of a step in ComfyUI."""
         return self._find(HERE, plan.kind, STEP)
 
+    def sampling_seconds(self, plan: Plan) -> float | None:
+        """Returns the measured time of all samplers' steps in ComfyUI."""
+        samplers = self._find_kind(plan).weigh_samplers(HERE).values()
+        step_seconds = self.step_seconds(plan)
+        return step_seconds and step_seconds * (sum(weight * steps for weight, steps in samplers) or plan.steps)
+
     def measure_total(self, plan: Plan, place: str) -> float | None:
         """Returns the latest measurement of this size, either of a whole prompt or from a job's steps."""
         total = self.times.find(place, plan.kind, TOTAL)
@@ -227,10 +233,6 @@ class Forecast:
         """Returns whether this process has timed a GPU with these models. Stored times may be outdated."""
         known = self.times.find(gpu, plan.kind, STEP) or self.times.find(gpu, name_models(plan.models), SLOWDOWN)
         return known is not None and not known.is_stored
-
-    def has_timed_comfyui(self, plan: Plan) -> bool:
-        """Returns whether ComfyUI has been timed with these models, at any size."""
-        return self._find(HERE, name_models(plan.models), FORWARD) is not None
 
     def is_certain(self, now: float, plan: Plan, gpu: str) -> bool:
         """Returns whether a GPU's speed rests on several recent prompts."""

@@ -7,13 +7,15 @@ from __future__ import annotations
 
 import dataclasses
 
-from ...prompts.plan import Mode
+from ...prompts.plan import Mode, Plan
+from ...sentences import join_gpus
 from .. import events
 from ..placement import origins, situations
-from ..placement.routes import Cause, Engine, name_place
+from ..placement.division import Team
+from ..placement.routes import Cause, Engine
 from ..queued import Running
 from ..reasons import Reason
-from ..retries import backoffs, failures
+from ..retries import backoffs
 from ..retries.backoffs import Attempt, Scope
 from ..state import State
 from . import route_times
@@ -32,16 +34,18 @@ def note_sampling(state: State, running: Running, event: events.SamplingEnded) -
     item = running.item
     digest = item.name_sampling(event.node)
     origin = origins.make_origin(state.household, event.place, event.engine)._replace(shares=event.shares)
-    if event.partner is not None:
-        origin = origins.make_shared_origin(event.partner)
-        if event.has_replaced_partner and not event.partner.is_equal and not running.route.warning:
-            running.route = dataclasses.replace(running.route, warning=Reason.MAY_NOT_REPEAT(gpu=event.partner.gpu))
+    if (team := event.team) is not None:
+        origin = origins.make_shared_origin(team)
+        may_differ = event.has_replaced_partner and (team.divides_tokens or not team.partners[0].is_equal)
+        if may_differ and not running.route.warning:
+            warning = Reason.MAY_NOT_REPEAT(gpu=join_gpus(team.list_gpus()))
+            running.route = dataclasses.replace(running.route, warning=warning)
     running.origins[event.node] = origin
     known = running.wanted.get(event.node) or state.origins.find(digest)
     is_run_on = bool(item.run_on) and event.place != HERE
     is_chosen = running.route.cause is Cause.CHOICE and running.route.place == event.place
     is_automatic = situations.is_automatic(state, item)
-    has_returned = known is None or known == origin or event.partner is not None and known.key == origin.key
+    has_returned = known is None or known == origin or team is not None and known.key == origin.key
     if has_returned or is_run_on or is_chosen or not is_automatic and not item.run_on:
         state.origins.record(digest, origin)
     elif known is not None and is_automatic and not running.route.warning:
@@ -72,10 +76,10 @@ def learn(state: State, running: Running, event: events.PromptEnded) -> None:
     if not event.is_success or event.fallback_reason or running.origins.keys() != plan.loaders.keys():
         return
     if running.has_divided_steps:
-        _judge_partner(state, running, event)
+        _judge_team(state, running, event)
         return
-    if route.partner is not None and running.taken_job is None:
-        state.backoffs.count(backoffs.identify_partner(plan, route.partner.gpu), Reason.NO_DIVISION())
+    if route.team is not None and running.taken_job is None:
+        state.backoffs.count(_identify_team(plan, route.team), Reason.NO_DIVISION())
     if running.taken_job is not None and running.taken_job.gpu != route.place:
         return  # It was sampled ahead.
     # A queue's prompts compete with the jobs for the CPU, and a job's prompt may have begun early.
@@ -86,11 +90,8 @@ def learn(state: State, running: Running, event: events.PromptEnded) -> None:
         state.routing.members[route_times.identify_group(state, plan, route.engine)] = members
     if seconds is not None and route.engine is Engine.MIXED:
         route_times.record_mixed_total(state, plan, seconds)
-    elif seconds is not None and len(members) != 1:
+    elif seconds is not None and len(members) != 1:  # The time of one GPU says nothing about all together.
         route_times.record_total(state, plan, route.place, seconds)
-    if len(members) == 1:
-        _note_unshared(state, running)
-        return
     if route.place == HERE:
         route_times.record_local_success(state, plan)
         _plan_trials(state, running)
@@ -113,26 +114,22 @@ def _measure_total(state: State, running: Running, is_typical: bool) -> float | 
     return step_seconds + state.now - running.pace.last_step
 
 
-def _judge_partner(state: State, running: Running, event: events.PromptEnded) -> None:
+def _identify_team(plan: Plan, team: Team) -> Scope:
+    return backoffs.identify_tokens(plan) if team.divides_tokens else backoffs.identify_partner(plan, *team.list_gpus())
+
+
+def _judge_team(state: State, running: Running, event: events.PromptEnded) -> None:
     """A small model may compute a whole batch as fast as one row, so that a partner only adds waiting."""
-    if (partner := running.route.partner) is None:
+    if (team := running.route.team) is None:
         return
-    scope = backoffs.identify_partner(running.item.plan, partner.gpu)
+    plan = running.item.plan
     seconds, alone_seconds = event.delegated_times or (0.0, 0.0)
     if seconds > alone_seconds:
-        state.backoffs.count(scope, Reason.ROWS_TOO_LATE(gpu=partner.gpu))
-    else:
-        state.backoffs.forget(scope)
-
-
-def _note_unshared(state: State, running: Running) -> None:
-    """The time of one GPU says nothing about all together, so a backoff ends that route instead of a measurement."""
-    plan = running.item.plan
-    state.routing.loaded[TOGETHER] = Loaded.of(plan)
-    if running.route.cause is Cause.SPEED:
-        summary = Reason.NOT_SHARED(place=name_place(min(running.list_members())))
-        failure = failures.Failure(failures.UNSHARED, summary, "")
-        state.backoffs.count(backoffs.identify_route(plan, TOGETHER), failure)
+        state.backoffs.count(_identify_team(plan, team), Reason.ROWS_TOO_LATE(gpu=join_gpus(team.list_gpus())))
+        return
+    state.backoffs.forget(_identify_team(plan, team))
+    for gpu in team.list_gpus():
+        state.backoffs.forget(backoffs.identify_partner(plan, gpu))
 
 
 def _plan_trials(state: State, running: Running) -> None:

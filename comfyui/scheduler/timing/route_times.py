@@ -11,16 +11,16 @@ from __future__ import annotations
 import dataclasses
 import math
 import statistics
-from collections.abc import Hashable
+from collections.abc import Hashable, Sequence
 
 from ...prompts.plan import Mode, Plan
 from ..actions import ReadEstimates
-from ..placement import schedule
-from ..placement.routes import MIN_SAVED_SECONDS, MIN_SHARED_SPEEDUP, MIN_SPEEDUP, Engine, Timing
+from ..placement import division, schedule
+from ..placement.routes import MIN_SAVED_SECONDS, MIN_SHARED_SPEEDUP, MIN_SPEEDUP, Engine, Timing, is_worth_sharing
 from ..placement.routing import Reading
 from ..queued import Queued
 from ..state import State
-from .estimates import ANY_NUMERICS, TOGETHER, TOKEN_NUMERICS, Estimates, Subject
+from .estimates import ANY_NUMERICS, TOGETHER, Estimates, Subject
 from .forecast import ANY_WORK, CORRECTION, HERE, TOTAL, name_models
 from .pace import Change, Loaded
 from .times import Key, Series
@@ -70,16 +70,8 @@ def record_forwards(state: State, plan: Plan, forwards_per_step: int) -> None:
 
 def make_subject(state: State, plan: Plan, is_all_together: bool = False) -> Subject:
     """is_all_together means that choice of the menu."""
-    mixes_tokens = plan.is_video and state.settings.divides_videos
-    numerics = ANY_NUMERICS if is_all_together else TOKEN_NUMERICS if mixes_tokens else ""
-    return Subject(plan.shape, count_forwards(state, plan), numerics)
-
-
-def choose_numerics(state: State, plan: Plan, engine: Engine) -> str:
-    """Returns the numerics that all GPUs together get."""
-    if engine is not Engine.VIDEO:
-        return ANY_NUMERICS if engine is Engine.MIXED else ""
-    return make_subject(state, plan).numerics
+    mixes_numerics = is_all_together or plan.is_video and state.settings.divides_videos
+    return Subject(plan.shape, count_forwards(state, plan), ANY_NUMERICS if mixes_numerics else "")
 
 
 def find_estimates(state: State, subject: Subject) -> Estimates:
@@ -178,17 +170,6 @@ def has_run_out_of_memory(state: State, plan: Plan) -> bool:
     return bool(_find(state, HERE, plan.kind, MEMORY_COUNT)) and not _is_doubted(state, plan, MEMORY_COUNT)
 
 
-def has_disappointed_together(state: State, plan: Plan) -> bool:
-    """Returns whether the video group was much slower than estimated, or no faster than ComfyUI."""
-    estimates = find_estimates(state, make_subject(state, plan))
-    timing = _time_together(state, plan, estimates)
-    if not plan.is_video or timing is None or not timing.is_measured:
-        return False
-    expected = (_estimate_seconds(estimates, TOGETHER) or math.inf) * state.forecast.find_correction(plan, HERE)
-    here = _time_here(state, plan, estimates)
-    return timing.seconds > min(schedule.SLOW * expected, here.seconds if here else math.inf)
-
-
 def _time_here(state: State, plan: Plan, estimates: Estimates) -> Timing | None:
     estimated = _estimate_seconds(estimates, HERE)
     measured = state.forecast.measure_total(plan, HERE)
@@ -236,7 +217,7 @@ def _time_mixed(state: State, plan: Plan, estimates: Estimates) -> Timing | None
     if (total := state.forecast.times.find(TOGETHER, plan.kind, MIXED_TOTAL)) is not None:
         return Timing(statistics.mean(total.values), is_measured=True)
     estimated = _estimate_seconds(estimates, TOGETHER)
-    return Timing(estimated) if estimated else None
+    return Timing(estimated * state.forecast.find_correction(plan, HERE)) if estimated else None
 
 
 def time_place(state: State, plan: Plan, place: str, engine: Engine, estimates: Estimates) -> Timing | None:
@@ -264,11 +245,25 @@ def time_place(state: State, plan: Plan, place: str, engine: Engine, estimates: 
     return timing._replace(setup_seconds=setup_seconds + estimate.load_seconds, copy_seconds=copy_seconds)
 
 
-def time_shared_steps(state: State, plan: Plan, gpu: str, here: Timing) -> Timing | None:
+def _expect_sampling_seconds(state: State, plan: Plan, here: Timing) -> float:
+    """Returns the time of a prompt's steps in ComfyUI. Until they are measured, the whole prompt stands for them."""
+    return min(here.seconds, state.forecast.sampling_seconds(plan) or math.inf)
+
+
+def time_tokens(state: State, plan: Plan, slowdowns: Sequence[float], here: Timing) -> Timing | None:
+    """Returns None unless ComfyUI and partners with these slowdowns are clearly faster than each of them alone."""
+    whole_seconds = _expect_sampling_seconds(state, plan, here)
+    forwards = max(1, plan.steps * count_forwards(state, plan))
+    divided_seconds = forwards * division.forecast_forward(whole_seconds / forwards, slowdowns)
+    if not is_worth_sharing(whole_seconds * min(1.0, *slowdowns), divided_seconds):
+        return None
+    return Timing(here.seconds - whole_seconds + divided_seconds, setup_seconds=here.setup_seconds)
+
+
+def time_rows(state: State, plan: Plan, gpu: str, here: Timing) -> Timing | None:
     """Returns None unless ComfyUI and a partner are clearly faster than ComfyUI, and faster than that GPU alone."""
     speedup = state.forecast.shared_speedup(plan, count_forwards(state, plan), [gpu])
-    step_seconds = state.forecast.step_seconds(plan)
-    saved_seconds = (min(here.seconds, step_seconds * plan.steps) if step_seconds else here.seconds) * (1 - 1 / speedup)
+    saved_seconds = _expect_sampling_seconds(state, plan, here) * (1 - 1 / speedup)
     is_better_alone = speedup * state.forecast.slowdown(plan, gpu) <= 1 + 1e-9  # ComfyUI would get no row.
     if speedup < MIN_SHARED_SPEEDUP or is_better_alone or saved_seconds < MIN_SAVED_SECONDS:
         return None

@@ -130,10 +130,11 @@ def _describe_running(state: State, running: Running, label: str) -> dict[str, A
     activity = Activity(Kind.CURRENT, label, running.pace.done, running.pace.count_steps(plan), seconds_left)
     if job is not None:  # ComfyUI only takes over the finished steps.
         return {HERE: activity}
-    if (rows := running.partner_job) is not None and not rows.is_done:
-        if not rows.pace.done:
-            return {HERE: activity, rows.gpu: Activity(Kind.INVITED, label)}
-        return dict.fromkeys((HERE, rows.gpu), activity._replace(kind=Kind.TOGETHER))
+    if partners := [job for job in running.partner_jobs.values() if not job.is_done]:
+        gpus = [job.gpu for job in partners]
+        if not all(job.pace.done or job.gpu in running.list_members() for job in partners):
+            return {HERE: activity, **dict.fromkeys(gpus, Activity(Kind.INVITED, label))}
+        return dict.fromkeys((HERE, *gpus), activity._replace(kind=Kind.TOGETHER))
     if place == TOGETHER:
         members = sorted(running.list_members())
         if not members:

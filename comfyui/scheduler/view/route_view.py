@@ -10,8 +10,8 @@ from typing import Any
 from ...prompts.plan import Mode, Plan
 from ...sentences import join_gpus
 from .. import options, recording
-from ..placement import pins, routes, situations
-from ..placement.routes import Cause, Route, Timing
+from ..placement import filters, pins, routes, situations
+from ..placement.routes import Cause, Engine, Route, Timing
 from ..queued import Queued
 from ..reasons import Reason
 from ..state import State
@@ -36,6 +36,7 @@ def describe(state: State) -> dict[str, Any] | None:
         "is_for_model": model in dict(settings.model_routes),
         "model": model,
         "asks_about_videos": _asks_about_videos(state, plan, choice),
+        "offers_together": item is not None and choice == options.AUTOMATIC and _offers_together(state, item),
         "choices": _list_choices(state, choice),
         "next": _describe_next(state, item) if item else None,
     }
@@ -44,6 +45,24 @@ def describe(state: State) -> dict[str, Any] | None:
 def _asks_about_videos(state: State, plan: Plan, choice: str) -> bool:
     is_unasked = state.settings.divides_videos is None and state.settings.shares_images is not False
     return is_unasked and choice == options.AUTOMATIC and plan.is_video and bool(state.household.others)
+
+
+def _offers_together(state: State, item: Queued) -> bool:
+    """Returns whether the agents of several PCs are forecast to be clearly faster than the route of Automatic."""
+    subject = situations.find_subject(state, item)
+    if subject is None or all(gpu.is_local for gpu in state.household.usable):
+        return False
+    plan = route_times.unshare(item.plan)
+    estimates = route_times.find_estimates(state, subject)
+    route, _ = situations.find_route(state, item)
+    current = route.times.get(route.place)
+    together = route_times.time_place(state, plan, TOGETHER, Engine.MIXED, estimates)
+    if current is None or together is None or route.place == TOGETHER or route.cause is Cause.ORIGIN:
+        return False
+    members = route_times.expect_members(state, plan, Engine.MIXED, estimates)
+    is_across_pcs = len(members) > 1 and any(gpu.name in members and not gpu.is_local for gpu in state.household.usable)
+    is_possible = is_across_pcs and not filters.check_split(plan)
+    return is_possible and routes.is_worth_sharing(route.shared_seconds or current.seconds, together.seconds)
 
 
 def _list_choices(state: State, choice: str) -> list[dict[str, str]]:
@@ -70,7 +89,7 @@ def _describe_next(state: State, item: Queued) -> dict[str, Any] | None:
         "route": "elsewhere" if route.prepared_gpu else name_route(route),
         "gpu": route.prepared_gpu or route.gpu,
         "gpus": list(map(routes.name_place, places)),
-        "shares_steps": route.partner is not None and not route.prepared_gpu,
+        "shares_steps": route.team is not None and not route.prepared_gpu,
         "headline": f"{'Waits for' if waits else 'Runs on'} {'the next free GPU' if is_scheduled else name}",
         "reason": health.write_sentence(_explain(state, item, route), state, plan.remote_files),
         "times": [
@@ -100,7 +119,7 @@ def _label_times(route: Route, name: str) -> dict[str, Timing]:
     """Returns the time of the route and of its alternative. name stands for the route's GPUs."""
     if route.prepared_gpu:
         return {}
-    if route.partner is not None:
+    if route.team is not None:
         shared = {name: Timing(route.shared_seconds)} if route.shared_seconds else {}
         return shared | {routes.name_place(place): timing for place, timing in route.times.items() if place == HERE}
     if route.members == (HERE,):  # The alternative is the same GPU with ComfyUI's own model.
@@ -116,15 +135,11 @@ def list_notices(state: State) -> list[str]:
     notices = []
     if route_times.has_run_out_of_memory(state, plan):
         notices.append("This GPU has run out of memory with the latest size, so that size starts on another GPU.")
-    if route_times.has_disappointed_together(state, plan):
-        notices.append("All GPUs together were slower than expected with the latest workflow.")
-    if (doubt := state.routing.group_doubts.get(plan.shape)) is not None and doubt.mismatch:
-        notices.append(f"This video stays on one GPU, because {doubt.reason}.")
     return notices
 
 
 def name_route(route: Route) -> str:
-    return {HERE: "here", TOGETHER: "together"}.get(TOGETHER if route.partner else route.place, "elsewhere")
+    return {HERE: "here", TOGETHER: "together"}.get(TOGETHER if route.team else route.place, "elsewhere")
 
 
 def list_stamps(state: State) -> dict[str, str]:

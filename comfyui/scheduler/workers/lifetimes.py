@@ -30,9 +30,10 @@ def stop_idle(state: State, tick: events.Tick) -> None:
     for worker in state.pool.list_workers(Stage.STANDBY) if state.is_user_away else ():
         state.pool.end_direct(state.now, worker, AWAY)
         worker.apply(state.now, Trigger.EXPECT_QUEUE)
+    awaited = state.running.list_awaited_gpus() if state.running else set()
     for child in state.pool.list_idle():
         last_use = child.idle_since if state.pool.is_serving(child) else max(child.idle_since, state.last_prompt_end)
-        if state.now - last_use <= MIN_IDLE_SECONDS:
+        if state.now - last_use <= MIN_IDLE_SECONDS or child.gpu in awaited:
             continue
         if not child.is_for_guest and tick.is_ram_low:
             state.pool.stop(state.now, child, "it is idle, and this PC is short of RAM")
@@ -74,7 +75,7 @@ def yield_ram(state: State, tick: events.Tick) -> None:
     """
     running = state.running
     is_queued = any(map(state.is_eligible, [*state.list_waiting(), *state.list_open_guess()]))
-    if is_queued or running and running.chosen_gpu or checks.list_due_built_in(state):
+    if is_queued or running and running.list_awaited_gpus() or checks.list_due_built_in(state):
         state.has_yielded_ram = False
     elif tick.is_ram_low and running and running.is_single and running.pace.done and not running.is_delegated:
         _stop_idle_direct(state, "ComfyUI needs its RAM")
@@ -125,7 +126,7 @@ def yield_to_faster_gpu(state: State, tick: events.Tick) -> None:
         return
     slowdowns = list_fastest_first(state)
     lacking = [gpu for gpu in slowdowns if gpu in state.pool.local_direct_gpus and not state.pool.find_direct(gpu)]
-    if not lacking or state.running is not None and state.running.chosen_gpu not in ("", lacking[0]):
+    if not lacking or state.running is not None and state.running.list_awaited_gpus() - {lacking[0]}:
         return
     without_process = {child.gpu for child in state.pool.list_for_guests() if not child.has_process}
     slowest = next((gpu for gpu in reversed(slowdowns) if gpu not in {*lacking, *without_process}), lacking[0])

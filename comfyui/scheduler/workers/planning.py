@@ -12,7 +12,7 @@ from ...prompts.refusals import Obstacle
 from .. import events
 from ..actions import FollowCopies, FreeCluster, FreeGPU, SaveTimes, SharePinnedRAM, TickAfter
 from ..gpus import GPU
-from ..placement import choices, inputs, route_events
+from ..placement import choices, inputs, partners, route_events
 from ..reasons import Reason
 from ..retries import backoffs, stalls
 from ..state import State
@@ -28,7 +28,6 @@ IDLE_SECONDS = 30.0
 
 
 def plan(state: State, tick: events.Tick) -> None:
-    state.routing.group_doubts = tick.group_doubts
     state.proofs.needs_built_in_check = tick.needs_built_in_check
     if state.is_between_turns or state.has_outdated_plans:  # The next reading of the queue decides.
         state.outbox.add(TickAfter(BUSY_SECONDS))
@@ -49,6 +48,8 @@ def plan(state: State, tick: events.Tick) -> None:
     _report_obstacle(state)
     ownership.update(state)
     _resize_pool(state, tick)
+    partners.start_jobs(state)
+    preloads.start_for_team(state)
     preloads.start_due(state)
     choices.start_jobs(state)
     checks.start_due(state)
@@ -127,6 +128,7 @@ def _count_children(state: State, tick: events.Tick) -> int:
         or any(map(state.is_eligible, [*state.list_waiting(), *state.list_open_guess()]))
         or any(map(state.needs_idle_warm_up, state.household.others))
         or bool(checks.list_due_repeats(state))
+        or (state.preview is not None and state.preview.plan.has_tokens and bool(preloads.list_due(state)))
     )
     if has_work:
         return len(state.household.others)
@@ -208,11 +210,11 @@ def _start_late_process(state: State, tick: events.Tick, child: Child) -> None:
 
 def _list_wanted_direct(state: State, max_count: int) -> list[GPU]:
     """Returns the GPUs that need a worker now. One that the running prompt waits for always does."""
-    chosen = state.running.chosen_gpu if state.running else ""
+    awaited = state.pool.local_direct_gpus & (state.running.list_awaited_gpus() if state.running else set())
     listed = [gpu for gpu in state.household.usable if gpu.name in state.pool.local_direct_gpus]
     slowdowns = lifetimes.list_fastest_first(state) if len(listed) > 1 else {}
-    listed.sort(key=lambda gpu: (gpu.name != chosen, slowdowns.get(gpu.name, math.inf)))
-    return listed[: max(max_count, int(chosen in state.pool.local_direct_gpus))]
+    listed.sort(key=lambda gpu: (gpu.name not in awaited, slowdowns.get(gpu.name, math.inf)))
+    return listed[: max(max_count, len(awaited))]
 
 
 def _start_direct_child(state: State, gpu: GPU) -> None:

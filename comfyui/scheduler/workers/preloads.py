@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Has the idle children load the models of the open workflow while the user still edits it."""
+"""Has the idle children load the models of the open workflow while the user still edits it, or early in its turn."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from ..timing import route_times
 from ..timing.pace import Loaded
 from . import jobs
 from .job import Job, Purpose
+from .pool import Child
 
 DELAY_SECONDS = 1.5  # A user who scrolls through the files changes them more often.
 UNUSED = frozenset({"unused"})  # The Loaded.weights of a model that has made no forward yet.
@@ -48,9 +49,10 @@ def list_due(state: State) -> list[str]:
 
 def _can_preload(state: State, item: Queued) -> bool:
     """The user has not pressed Run, so only ComfyUI's own loaders may run, on files that cannot hold code."""
-    plan = item.plan
-    if not situations.is_automatic(state, item) or not state.is_eligible(item):
-        return False
+    return situations.is_automatic(state, item) and state.is_eligible(item) and _has_plain_loaders(item.plan)
+
+
+def _has_plain_loaders(plan: Plan) -> bool:
     loaders = _list_loaders(plan, plan.find_job())
     texts = (text for value in loaders.values() for text in value["inputs"].values() if isinstance(text, str))
     has_only_safetensors = all(text.lower().endswith(".safetensors") for text in texts if "." in text)
@@ -68,14 +70,34 @@ def start_due(state: State) -> None:
         child = state.pool.find_own(gpu)
         if child is not None and child.is_idle:
             state.edit.tried.add(gpu)
-            cut = _cut(plan, state.find_job(plan, gpu))
-            job = jobs.create(state, state.preview, cut, gpu, Purpose.PRELOAD, "the user has chosen its models")
-            state.tests.append(job)
-            child.loaded = Loaded()  # Its cache keeps only the nodes of this job.
-            jobs.prepare(state, job, child, {})
+            _start(state, state.preview, child, _cut(plan, state.find_job(plan, gpu)), "the user has chosen its models")
         elif child is not None and (busy := child.job) is not None and not busy.is_done:
             if busy.purpose in (Purpose.PRELOAD, Purpose.WARM_UP) and busy.plan.files != plan.files:
                 jobs.drop(state, busy, "the user has chosen other models")
+
+
+def start_for_team(state: State) -> None:
+    """Has a team of tokens load the first sampler's model while ComfyUI runs the nodes before that sampler."""
+    running = state.running
+    team = running.route.team if running and running.is_placed and not running.is_delegated else None
+    if running is None or team is None or not team.divides_tokens or running.shared_sampler or running.origins:
+        return
+    plan = running.item.plan
+    for gpu in team.list_gpus():
+        child = state.pool.choose_child(gpu)
+        is_due = gpu not in running.preloading_partners and state.pool.find_loaded(gpu, state.epoch).files != plan.files
+        if child is None or not is_due or not state.may_take(plan, gpu) or not _has_plain_loaders(plan):
+            continue
+        running.preloading_partners.add(gpu)
+        if PRELOAD_NODE in (cut := _cut(plan, state.find_job(plan, gpu))).prompt:
+            _start(state, running.item, child, cut._replace(targets=[PRELOAD_NODE]), "it will share ComfyUI's steps")
+
+
+def _start(state: State, item: Queued, child: Child, cut: Cut, reason: str) -> None:
+    job = jobs.create(state, item, cut, child.gpu, Purpose.PRELOAD, reason)
+    state.tests.append(job)
+    child.loaded = Loaded()  # Its cache keeps only the nodes of this job.
+    jobs.prepare(state, job, child, {})
 
 
 def cancel_all(state: State) -> None:

@@ -120,7 +120,7 @@ class Outcome:
         numerics_class = last.get("replica_class") or last.get("class", "")
         members = _list_members(last) if DEPENDS_ON_SHARES.search(numerics_class) else []
         shares = (f"{each['node_name']}/{each['device']} {each['share']:.4f} {each['heads']:.4f}" for each in members)
-        return timing.ClusterRun(tuple(self.list_pcs()), numerics_class, ", ".join(shares), self.kernel_note)
+        return timing.ClusterRun(tuple(self.list_pcs()), ", ".join(shares), self.kernel_note)
 
     def record(self, metadata: dict[str, str], seconds: float = 0.0) -> None:
         """Adds one answer and the time that it took."""

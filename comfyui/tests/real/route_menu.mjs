@@ -22,6 +22,7 @@ const makeRoute = (headline, more) => ({
   model: MODEL,
   is_for_model: false,
   asks_about_videos: false,
+  offers_together: false,
   title: "Next prompt",
   is_preview: true,
   place: "here",
@@ -40,6 +41,7 @@ const STATES = {
   joined: [makeRoute("Runs on loft", { choices: [...CHOICES, { value: "loft-key", label: "loft" }] }), "Runs on loft"],
   forModel: [makeRoute(HERE, { choice: "removed-key", is_for_model: true }), /not connected.*Other models: Automatic/],
   video: [makeRoute(HERE, { asks_about_videos: true, reason: "It is a video." }), "It is a video."],
+  offer: [makeRoute(HERE, { offers_together: true, reason: "It has an offer." }), "It has an offer."],
 };
 
 /** The tab, with a server whose route the test sets. */
@@ -106,6 +108,11 @@ async function checkChoices(scene) {
   await scene.show(...STATES.video);
   await question.getByRole("button", { name: "Allow" }).click();
   await scene.expectStored({ divideVideos: true });
+  const offer = root.getByRole("button", { name: "Use All together" });
+  assert.ok(await offer.isHidden(), "All together is offered without a gain");
+  await scene.show(...STATES.offer);
+  await offer.click();
+  await scene.expectStored({ route: "automatic", modelRoutes: { [MODEL]: "together" } });
   await scene.show(...STATES.here);
 
   const others = { "of-another-page.safetensors": "here" };

@@ -11,7 +11,7 @@ from simulation import scenes
 from simulation.household import Model, Prompt
 
 from comfyui.scheduler import actions, events, options
-from comfyui.scheduler.placement.division import divide
+from comfyui.scheduler.placement.division import Team, divide
 from comfyui.scheduler.retries import backoffs
 from comfyui.scheduler.timing.forecast import HERE
 from comfyui.scheduler.view import health, route_view
@@ -56,7 +56,8 @@ class Household(unittest.TestCase):
 
     @property
     def partner(self):
-        return self.world.executor.partners[self.prompt.id]
+        team = self.world.executor.teams[self.prompt.id]
+        return team and team.partners[0]
 
     def time_alone(self):
         household = self.world.household
@@ -126,8 +127,9 @@ class Sharing(Household):
 
     def test_an_equal_gpu_with_another_runtime_counts_as_unequal_from_then_on(self):
         def post_with_other_runtime(event):
-            is_end = isinstance(event, events.SharingEnded)
-            return post(events.SharingEnded(event.partner._replace(is_equal=False)) if is_end else event)
+            if isinstance(event, events.SharingEnded):
+                event = events.SharingEnded(Team((event.team.partners[0]._replace(is_equal=False),)))
+            return post(event)
 
         self.start()
         post = self.world.post

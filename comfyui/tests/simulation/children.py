@@ -303,10 +303,8 @@ class Children:
         if job.purpose is Purpose.PRELOAD:
             return
         if job.purpose is Purpose.ROWS:  # The executor plays its further answers.
-            yield (
-                work.step_seconds[0] / 2 if load_seconds else MESSAGE_SECONDS,
-                events.JobStepped(job.id, SAMPLER, 1, 2),
-            )
+            warms_up = load_seconds and not world.executor.divides_tokens
+            yield work.step_seconds[0] / 2 if warms_up else MESSAGE_SECONDS, events.JobStepped(job.id, SAMPLER, 1, 2)
             while True:
                 yield HEARTBEAT_SECONDS / 10, active
         if job.purpose is Purpose.CHECK:

@@ -11,6 +11,7 @@ from comfyui.scheduler import actions, events
 from comfyui.scheduler.actions import Choice
 from comfyui.scheduler.placement.routes import Engine
 from comfyui.scheduler.queued import Held
+from comfyui.scheduler.reasons import Reason
 from comfyui.scheduler.timing.estimates import TOGETHER
 from comfyui.scheduler.timing.forecast import HERE, forecast_shared_speedup
 from comfyui.scheduler.view import route_view
@@ -23,6 +24,7 @@ COMFYUI = "ComfyUI"  # The process that holds its own models.
 POLL_SECONDS = 0.25  # Between two questions of a prompt that waits for its job.
 ROUTE_SECONDS = 0.05  # Between two questions about a route.
 ROW_SECONDS = 0.01  # The transfers of a step that ComfyUI shares with a child.
+EXCHANGE_SECONDS = 0.15  # Those of a forward that is divided by tokens.
 SHARING_SECONDS = 0.07  # The transfers of a step on all GPUs together.
 
 
@@ -37,13 +39,14 @@ class Restarted(Exception):
 class Executor:
     def __init__(self, world):
         self.places = {}
-        self.partners = {}  # By the id of each prompt whose steps ComfyUI has divided.
+        self.teams = {}  # By the id of each prompt: the team with which ComfyUI has divided its steps, or None.
+        self.divides_tokens = False  # The latest team does.
         self.seconds = {}  # By the id of a finished prompt: the time of its turn.
         self.is_executing = False
         self.is_interrupted = False
         self.must_empty_cache = False  # It is emptied before the next prompt.
         self._world = world
-        self._cache = {}  # By the digest of the latest sampling: its place and its partner.
+        self._cache = {}  # By the digest of the latest sampling: its place and its team.
         self._item = None
         self._is_required = False  # The running prompt has no fallback to ComfyUI.
         self._new_route = None  # Of the running prompt's second run.
@@ -67,7 +70,7 @@ class Executor:
             self.seconds[prompt.id] = world.now - began
             world.post(dataclasses.replace(self._end, waiting_ids={other.id for other in world.queue}))
             history = route_view.describe_history(world.scheduler.state, self._item.id)
-            world.invariants.check_image(self._item, self.places[prompt.id], history, self.partners.get(prompt.id))
+            world.invariants.check_image(self._item, self.places[prompt.id], history, self.teams.get(prompt.id))
             world.send_prompts()
         self.is_executing = False
 
@@ -146,7 +149,7 @@ class Executor:
         placed = self._ask(events.PlacementAsked(job, household))
         placement = placed.placement
         self._is_required = placed.route.is_required
-        partner = dict(placed.partners).get(SAMPLER)
+        team = dict(placed.teams).get(SAMPLER)
         job = job if placement else None
         gpu = placement.gpu if placement else ""
         if job is not None:
@@ -158,22 +161,26 @@ class Executor:
         digest = item.plan.digests.get(SAMPLER)
         if digest in self._cache and not item.run_on:
             self._note(has_run_sampler=False)
-            place, self.partners[item.id] = self._cache[digest]
+            place, self.teams[item.id] = self._cache[digest]
             return place
         has_replaced_partner = False
         if job is not None:
             place, engine = yield from self._use_job(job)
         elif placement is not None:
             place, engine = yield from self._use_agents(gpu, placement.engine)
-        elif partner is not None:
+        elif team is not None:
             place, engine = HERE, Engine.COMFYUI
-            has_replaced_partner = yield from self._share_steps(partner)
+            self.divides_tokens = team.divides_tokens
+            if team.divides_tokens:
+                team, has_replaced_partner = yield from self._share_tokens(team)
+            else:
+                has_replaced_partner = yield from self._share_rows(team)
         else:
             place, engine = yield from self._compute_here()
         if item.plan.movable:
-            world.post(events.SamplingEnded(SAMPLER, place, engine, partner, has_replaced_partner))
-        self.partners[item.id] = partner
-        self._cache = {digest: (place, partner)} if digest and not item.run_on else {}
+            world.post(events.SamplingEnded(SAMPLER, place, engine, team, has_replaced_partner))
+        self.teams[item.id] = team
+        self._cache = {digest: (place, team)} if digest and not item.run_on else {}
         self._offer(item, sorted(item.plan.shareable))
         return place
 
@@ -241,13 +248,14 @@ class Executor:
         yield from self._sleep(work.tail_seconds)
         return gpu or TOGETHER, engine
 
-    def _share_steps(self, partner):
+    def _share_rows(self, team):
         """Each GPU computes one of a step's two rows. Returns whether ComfyUI has computed some of the partner's."""
         world = self._world
         prompt = find_prompt(self._item)
+        (partner,) = team.partners
         gpus = world.household.gpus[0], world.find_gpu(partner.gpu)
         own, other = (world.household.time_work(gpu, prompt) for gpu in gpus)
-        world.post(events.SharingBegan(SAMPLER, partner))
+        world.post(events.SharingBegan(SAMPLER, team))
         load_seconds = world.begin_load(gpus[0], COMFYUI, prompt.model)
         self._note(is_cold=load_seconds > 0)
         world.end_load(gpus[0], COMFYUI, prompt.model)
@@ -257,15 +265,13 @@ class Executor:
         try:
             yield from self._sleep(load_seconds + own.head_seconds)
             for done, (own_seconds, other_seconds) in enumerate(zip(own.step_seconds, other.step_seconds), 1):
-                job = yield from self._await_partner(events.RowsMissing(SAMPLER, partner))
+                job = yield from self._await_partner(events.RowsMissing(SAMPLER, team, partner))
                 due = world.now + other_seconds / 2 + ROW_SECONDS
                 yield from self._sleep(own_seconds / 2)
                 saved_seconds += own_seconds / 2 if job else 0.0
                 while job and (world.now < due or job.is_done or world.children.is_unresponsive(job)):
-                    if (
-                        self._ask(events.RowsMissing(SAMPLER, partner, saved_seconds, waited_seconds)).choice
-                        is not Choice.WAIT
-                    ):
+                    question = events.RowsMissing(SAMPLER, team, partner, saved_seconds, waited_seconds)
+                    if self._ask(question).choice is not Choice.WAIT:
                         job = None
                         break
                     seconds = min(POLL_SECONDS, due - world.now) + 1e-9 if world.now < due else POLL_SECONDS
@@ -282,9 +288,65 @@ class Executor:
                     )
                 )
         finally:
-            world.post(events.SharingEnded(partner))
+            world.post(events.SharingEnded(team))
         yield from self._sleep(own.tail_seconds)
         return has_replaced_partner
+
+    def _share_tokens(self, team):
+        """Returns the team, or None if it has divided no step, and whether some step was computed whole."""
+        world = self._world
+        prompt = find_prompt(self._item)
+        own_gpu = world.household.gpus[0]
+        gpus = [own_gpu, *map(world.find_gpu, team.list_gpus())]
+        own, *_ = works = [world.household.time_work(gpu, prompt) for gpu in gpus]
+        world.post(events.SharingBegan(SAMPLER, team))
+        load_seconds = world.begin_load(own_gpu, COMFYUI, prompt.model)
+        self._note(is_cold=load_seconds > 0)
+        world.end_load(own_gpu, COMFYUI, prompt.model)
+        jobs = {}  # By each partner that has greeted.
+        end = events.SharingEnded(team)
+        divided_count = 0
+        try:
+            yield from self._sleep(load_seconds + own.head_seconds)
+            for index, whole_seconds in enumerate(own.step_seconds):
+                for partner in [] if end.obstacle else [each for each in team.partners if each not in jobs]:
+                    if job := (yield from self._await_partner(events.RowsMissing(SAMPLER, team, partner))):
+                        jobs[partner] = job
+                is_divided = len(jobs) == len(team.partners) and not end.obstacle
+                if is_divided:
+                    parts = [work.step_seconds[index] * share / 100 for work, share in zip(works, team.list_shares())]
+                    end = yield from self._divide_step(
+                        team, jobs, parts, (divided_count + 1) * (whole_seconds - parts[0])
+                    )
+                    is_divided = not end.obstacle
+                if not is_divided:
+                    yield from self._sleep(whole_seconds)
+                divided_count += is_divided
+                names = [gpu.name for gpu in (gpus if is_divided else gpus[:1])]
+                world.post(events.StepMade(SAMPLER, index + 1, len(own.step_seconds), gpus=names))
+        finally:
+            world.post(end)
+        yield from self._sleep(own.tail_seconds)
+        return team if divided_count else None, divided_count < len(own.step_seconds)
+
+    def _divide_step(self, team, jobs, parts, saved_seconds):
+        """parts has each GPU's seconds. Returns the sampling's end, which has an obstacle if this step has failed."""
+        world = self._world
+        model = find_prompt(self._item).model
+        end = events.SharingEnded(team, model.refusal and Reason.TOKENS_REFUSED(cause=model.refusal))
+        if not end.obstacle:
+            yield from self._sleep(max(parts) + EXCHANGE_SECONDS * model.forwards_per_step)
+        start = world.now
+        for partner, job in jobs.items():
+            while not end.obstacle and (job.is_done or world.children.is_unresponsive(job)):
+                decision = self._ask(events.RowsMissing(SAMPLER, team, partner, saved_seconds, world.now - start))
+                if decision.choice is Choice.WAIT:
+                    yield from self._sleep(POLL_SECONDS)
+                else:
+                    end = events.SharingEnded(team, decision.reason, partner)
+        if end.obstacle:
+            world.post(end)
+        return end
 
     def _await_partner(self, question):
         """Returns the partner's job if its child is ready for a step."""

@@ -32,6 +32,9 @@ class Model(NamedTuple):
     load_seconds: float = 3.0
     copy_seconds: float = 0.0  # For another GPU's first job.
     forwards_per_step: int = 1  # It is 2 with guidance, which two GPUs can share.
+    has_tokens: bool = False  # Its file is that of a transformer.
+    refusal: str = ""  # A clause on why its first block cannot be divided by tokens after all.
+    frames: int = 1
 
 
 class Prompt(NamedTuple):
@@ -153,6 +156,10 @@ def draw(seed, is_rough=False, variant="default"):
     models = [model._replace(forwards_per_step=layout.choice([1, 2])) for model in models]
     for gpu in gpus[1:]:
         gpu.is_local = layout.random() < 0.5
+    kinds = random.Random(f"kinds {seed}")
+    for index, model in enumerate(models):
+        if kinds.random() < 0.5:
+            models[index] = model._replace(has_tokens=True, refusal=kinds.choice(["", "", "", "it has a cache"]))
     queues = [_draw_queue(draws, name, models) for name in "ab"]
     household = Household(gpus, queues, settings=VARIANTS[variant], seed=seed)
     if is_rough:

@@ -8,9 +8,11 @@ import math
 
 from comfyui.scheduler import actions, events, options
 from comfyui.scheduler.gpus import Household
+from comfyui.scheduler.placement.division import MAX_PARTNERS
 from comfyui.scheduler.placement.routes import Cause, Engine
 from comfyui.scheduler.timing.estimates import TOGETHER
 from comfyui.scheduler.timing.forecast import HERE
+from comfyui.scheduler.workers.job import Purpose
 
 from .workflows import SAMPLER
 
@@ -88,10 +90,10 @@ class Invariants:
             require(activity["step"] <= activity["steps"], "the tab shows no step beyond the last")
             require((activity["seconds_left"] or 0) >= 0, "the tab shows no negative time")
 
-    def check_image(self, item, place, history, partner=None):
+    def check_image(self, item, place, history, team=None):
         """place has really sampled the running prompt. It is None if that prompt has failed.
 
-        partner is set if ComfyUI has divided the steps.
+        team is set if ComfyUI has divided the steps.
         """
         if place is None or not history:
             return
@@ -99,13 +101,15 @@ class Invariants:
         named = (
             entry["gpus"][0] if entry["route"] == "elsewhere" else {"here": HERE, "together": TOGETHER}[entry["route"]]
         )
-        named = HERE if partner and named == TOGETHER else named
+        named = HERE if team and named == TOGETHER else named
+        if team and team.divides_tokens:
+            require(set(team.list_gpus()) < set(entry["gpus"]), f"the history of {item.id} names its whole team")
         require(named == place, f"the history of {item.id} names the GPU that has sampled it")
         digest = item.plan.digests[SAMPLER]
         if self._is_chosen:
             self._images.pop(digest, None)
         elif not history["warning"]:
-            is_repeated = self._images.setdefault(digest, (place, partner)) == (place, partner)
+            is_repeated = self._images.setdefault(digest, (place, team)) == (place, team)
             require(is_repeated, f"the picked image {item.id} returns to its GPU, or has a warning")
 
     def check_agents(self, gpus):
@@ -173,6 +177,9 @@ class Invariants:
             require(action.job.plan.key == self._running.plan.key, "a prompt uses only its own job")
         elif isinstance(action, actions.RouteChosen) and action.is_final:
             self._check_route(action.route)
+        elif isinstance(action, actions.Placed):
+            for _, team in action.teams:
+                self._check_team(team)
         elif isinstance(action, actions.TickAfter) and action.seconds is None:
             require(not self._sent and self._children.keys() <= self._ready, "the ticks continue while a child works")
         elif isinstance(action, actions.SaveTimes):
@@ -215,14 +222,25 @@ class Invariants:
 
     def _check_route(self, route):
         require(not route.gpu or route.is_required or self._is_usable(route.gpu), "a route leads to a usable GPU")
-        is_split = route.place != HERE and route.engine is Engine.AGENT
-        require(not is_split or route.cause is not Cause.SPEED, "speed alone chooses no split model for an image")
+        is_split = route.place != HERE and route.engine is not Engine.COMFYUI
+        require(not is_split or route.cause is not Cause.SPEED, "speed alone chooses no split model")
+        require(route.team is None or all(map(self._is_usable, route.team.list_gpus())), "a team has usable GPUs")
         if self._settings.route == options.THIS_GPU or not self._settings.uses_other_gpus:
             require(route.place == HERE, "a prompt stays in ComfyUI if the user has chosen that")
+
+    def _check_team(self, team):
+        gpus = team.list_gpus()
+        max_count = MAX_PARTNERS if team.divides_tokens else 1
+        require(0 < len(set(gpus)) == len(gpus) <= max_count, "a team has a few distinct partners")
+        require(min(team.list_shares()) > 0, "each GPU of a team has a share")
+        has_guest = any(gpu.accepts_guests for gpu in self._household.gpus if gpu.name in gpus)
+        require(not team.divides_tokens or not has_guest, "tokens stay in ComfyUI's PC")
 
     def _check_outcome(self, event):
         if isinstance(event, (events.ClusterRead, events.ExclusionsRead)):
             kept = [job for job in self._jobs.values() if job.gpu in self._excluded and job.purpose.is_for_prompt]
             require(not kept, "the results of an excluded GPU are discarded at once")
+        elif isinstance(event, (events.SharingEnded, events.PromptEnded)):
+            require(all(job.purpose is not Purpose.ROWS for job in self._jobs.values()), "a team's jobs end together")
         elif isinstance(event, events.TurnPlaced):
             require(event.job is None or event.job.id in self._jobs, "a prompt uses no discarded job")

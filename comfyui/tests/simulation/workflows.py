@@ -3,6 +3,7 @@
 
 """Turns simulated prompts into ComfyUI's nodes, and plans them with the real planner."""
 
+import dataclasses
 import functools
 import types
 
@@ -37,6 +38,8 @@ def make_nodes(prompt):
             cfg=float(model.forwards_per_step),
         ),
     )
+    if model.frames > 1:
+        nodes["latent"]["inputs"]["length"] = model.frames
     if prompt.lora_strength:
         inputs = {"lora_name": "style.safetensors", "strength_model": prompt.lora_strength}
         nodes["lora"] = prompts.node("LoraLoaderModelOnly", model=["model", 0], **inputs)
@@ -69,13 +72,15 @@ class Plans:
 @functools.lru_cache(MAX_PLANS)
 def _make_plan(prompt, mode, failing_classes):
     """Plans are immutable, so all households share them."""
-    return planner.make_plan(make_nodes(prompt), ["save"], CATALOG, mode, failing_classes)
+    plan = planner.make_plan(make_nodes(prompt), ["save"], CATALOG, mode, failing_classes)
+    return dataclasses.replace(plan, has_tokens=prompt.model.has_tokens and bool(plan.movable))
 
 
 def _make_item(prompt, nodes, state, is_shared):
     rules = state.plan_rules
     model = prompt.model
-    without_times = prompt._replace(model=Model(model.name, model.steps, forwards_per_step=model.forwards_per_step))
+    planned = {name: getattr(model, name) for name in ("name", "steps", "forwards_per_step", "has_tokens", "frames")}
+    without_times = prompt._replace(model=Model(**planned))
 
     def make_plan(mode):
         return _make_plan(without_times, mode, rules.failing_classes)

@@ -19,7 +19,7 @@ from ...scheduler import queued
 from ...scheduler.options import Imports, Permissions, PlanRules
 from ...scheduler.queued import Queued
 from ...scheduler.state import WINDOW
-from . import version_keys
+from . import tokens, version_keys
 from .catalog import Catalog
 
 MAX_ITEMS = 2 * WINDOW
@@ -87,7 +87,7 @@ class Plans:
             made = planner.make_plan(entry.prompt, entry.outputs, catalog, mode, rules.failing_classes, rules.gaps)
             job = made.jobs[WorkerKind.CONSENTING]
             key = "" if isinstance(job, Refusal) else version_keys.make_key(job)
-            return dataclasses.replace(made, version_key=key)
+            return dataclasses.replace(made, version_key=key, has_tokens=tokens.has_tokens(made))
 
         try:
             plan = make(Mode.OTHER_PCS if rules.uses_other_gpus or run_on else Mode.EXPLICIT)

@@ -299,7 +299,6 @@ def install(routes):
 
         With joins_late, that GPU joins at the second step. runtime replaces ComfyUI's own description of its runtime.
         """
-        situations = load("scheduler.placement.situations")
         fields = await request.json()
         is_equal = fields["is_equal"]
 
@@ -310,13 +309,13 @@ def install(routes):
             if not state.household.usable:
                 return None
             (gpu,) = state.household.usable
-            partner = situations.Partner(gpu.name, gpu.key, 50, is_equal)
-            return situations.Sharing(partner, situations.route_times.Timing(1.0), is_ready=True)
+            return teams.Sharing(teams.Team((teams.Partner(gpu.name, gpu.key, 50, is_equal),)), teams.Timing(1.0))
 
-        override(situations, "_find_sharing", (lambda *_: None) if is_equal is None else share_always)
+        teams = load("scheduler.placement.teams")
+        override(teams, "find_sharing", (lambda *_: None) if is_equal is None else share_always)
         waiting = load("scheduler.placement.partners")
         override(waiting, "_is_worth_waiting", lambda *_: True)  # A busy machine must not decide a test.
-        override(waiting, "_is_about_to_join", lambda *_: True)
+        override(waiting, "_should_await_greeting", lambda *_: True)
         override(sampling, "_send", send_late if fields.get("joins_late") else send_rows)
         override(steps, "describe_runtime", lambda: fields.get("runtime", describe_runtime()))
         return web.json_response({})

@@ -1,0 +1,113 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Chooses the GPUs that share the steps of a single prompt with ComfyUI, and whether they divide rows or tokens."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from ...prompts.plan import Plan
+from ...sentences import join_gpus
+from ..gpus import GPU
+from ..reasons import Reason
+from ..retries import backoffs
+from ..state import State
+from ..timing import route_times
+from ..timing.forecast import HERE
+from ..timing.pace import Change
+from ..workers.job import Purpose
+from . import division, filters
+from .division import MAX_PARTNERS, Partner, Team
+from .routes import Engine, Option, Sharing, Timing
+
+MIN_FURTHER_SPEEDUP = 1.05  # A further partner must make the prompt this much faster.
+MAX_EQUAL_RATIO = 1.1  # Equal GPUs whose times differ by less get equal shares of the tokens.
+MIN_STARTING_SAVED_SECONDS = 2 * route_times.CHILD_START_SECONDS  # A prompt that saves this much starts its children.
+
+
+def find_sharing(state: State, plan: Plan, by_place: Mapping[str, Option]) -> Sharing | None:
+    """Returns the fastest team that is ready, or else the fastest one. It is None if no team is worth it."""
+    here = by_place[HERE].timing
+    if here is None:
+        return None
+    usable = state.household.usable
+    gpus = [gpu for gpu in usable if filters.check_new_partner(state, plan, gpu.name, by_place[gpu.name]) is None]
+    if plan.is_video and not state.settings.divides_videos:
+        gpus = [gpu for gpu in gpus if _is_equal(state, gpu)]
+    found = [_share_rows(state, plan, gpu, here) for gpu in gpus]
+    if plan.has_tokens and not state.backoffs.is_suspended(backoffs.identify_tokens(plan)):
+        local = [gpu for gpu in gpus if not gpu.accepts_guests]
+        ready = [gpu for gpu in local if _can_load(state, plan, gpu.name)]
+        found += [_share_tokens(state, plan, ready, here), _share_tokens(state, plan, local, here)]
+    return min(filter(None, found), key=_rank, default=None)
+
+
+def explain_backoff(state: State, plan: Plan) -> str:
+    """Returns a clause on the failure that keeps a plan's steps from being shared, or ""."""
+    if cause := state.backoffs.explain(backoffs.identify_tokens(plan)):
+        local = [gpu.name for gpu in state.household.usable if not gpu.accepts_guests]
+        return Reason.PARTNER_LEFT(gpu=join_gpus(local), cause=cause) if local else ""
+    for gpu in state.household.others:
+        if cause := state.backoffs.explain(backoffs.identify_partner(plan, gpu)):
+            return Reason.PARTNER_LEFT(gpu=gpu, cause=cause)
+    return ""
+
+
+def _rank(sharing: Sharing) -> tuple[bool, float, bool]:
+    return bool(sharing.cold_gpu), sharing.timing.seconds, not all(each.is_equal for each in sharing.team.partners)
+
+
+def _is_equal(state: State, gpu: GPU) -> bool:
+    return gpu.equals_own and gpu.name not in state.routing.unequal_partners
+
+
+def _make_partner(state: State, gpu: GPU, percent: int) -> Partner:
+    return Partner(gpu.name, gpu.key or gpu.name, percent, _is_equal(state, gpu))
+
+
+def _share_rows(state: State, plan: Plan, gpu: GPU, here: Timing) -> Sharing | None:
+    """An equal GPU loads the models while ComfyUI does. The first step would wait for an unequal one."""
+    if (timing := route_times.time_rows(state, plan, gpu.name, here)) is None:
+        return None
+    partner = _make_partner(state, gpu, min(99, max(1, round(100 / (1 + state.forecast.slowdown(plan, gpu.name))))))
+    has_models = route_times.find_change(state, plan, gpu.name, Engine.COMFYUI) is not Change.FILES
+    is_ready = _has_ready_child(state, gpu.name) and (partner.is_equal or has_models)
+    return Sharing(Team((partner,)), timing, "" if is_ready else gpu.name)
+
+
+def _share_tokens(state: State, plan: Plan, gpus: list[GPU], here: Timing) -> Sharing | None:
+    """Adds one GPU after another, from the fastest, for as long as that gains."""
+    slowdowns = {gpu.name: _find_slowdown(state, plan, gpu) for gpu in gpus}
+    gpus = sorted(gpus, key=lambda gpu: (slowdowns[gpu.name], gpu.name))[:MAX_PARTNERS]
+    best: Sharing | None = None
+    for count in range(1, len(gpus) + 1):
+        chosen = [slowdowns[gpu.name] for gpu in gpus[:count]]
+        timing = route_times.time_tokens(state, plan, chosen, here)
+        if timing is None or best is not None and best.timing.seconds < MIN_FURTHER_SPEEDUP * timing.seconds:
+            continue
+        partners = (_make_partner(state, gpu, percent) for gpu, percent in zip(gpus, division.share_tokens(chosen)))
+        best = Sharing(Team(tuple(partners), divides_tokens=True), timing)
+    if best is None or here.seconds - best.timing.seconds >= MIN_STARTING_SAVED_SECONDS:
+        return best
+    return best._replace(cold_gpu=next((gpu for gpu in best.team.list_gpus() if not _can_load(state, plan, gpu)), ""))
+
+
+def _find_slowdown(state: State, plan: Plan, gpu: GPU) -> float:
+    """Ignores the noise in the times of an equal GPU, because other shares may round differently."""
+    slowdown = state.forecast.slowdown(plan, gpu.name)
+    return 1.0 if gpu.equals_own and max(slowdown, 1 / slowdown) < MAX_EQUAL_RATIO else slowdown
+
+
+def _has_ready_child(state: State, gpu: str) -> bool:
+    worker = state.pool.find_worker(gpu)
+    child = state.pool.find_own(gpu)
+    return child is not None and child.is_ready and worker.owns_gpu and worker.has_child
+
+
+def _can_load(state: State, plan: Plan, gpu: str) -> bool:
+    """Returns whether a child can load a plan's models while ComfyUI does. It cannot interrupt another preload."""
+    child = state.pool.find_own(gpu)
+    job = child.job if child else None
+    loads_other_models = job is not None and job.purpose is Purpose.PRELOAD and job.plan.files != plan.files
+    return _has_ready_child(state, gpu) and not loads_other_models

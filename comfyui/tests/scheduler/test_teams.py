@@ -1,0 +1,308 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Single prompts whose forwards ComfyUI divides by tokens with the children in its PC."""
+
+import dataclasses
+import unittest
+
+from prompts import sampler
+from scripted import NO_RAM, Script, make_gpu
+from simulation.household import GPU, OWN_GPU, Household, Model, Prompt
+from simulation.world import World
+
+from comfyui.executor.driver import stored_origins
+from comfyui.scheduler import actions, events, gpus
+from comfyui.scheduler.actions import Choice
+from comfyui.scheduler.placement import division, origins
+from comfyui.scheduler.placement.division import Partner, Team
+from comfyui.scheduler.placement.routes import Engine
+from comfyui.scheduler.reasons import Reason
+from comfyui.scheduler.timing.estimates import Estimate, Estimates
+from comfyui.scheduler.timing.forecast import HERE
+from comfyui.scheduler.view import route_view
+from comfyui.scheduler.workers.job import Purpose
+
+RTX_3060 = 2.6  # Its slowdown beside an RTX 3090, whose times the models have.
+Z_IMAGE = Model("Z-Image", steps=8, step_seconds=1.02, head_seconds=0.2, tail_seconds=0.3, has_tokens=True)
+KLEIN = Z_IMAGE._replace(name="klein", steps=4, step_seconds=0.66)
+FLUX = Z_IMAGE._replace(name="FLUX", steps=20, step_seconds=1.32)
+QWEN = Z_IMAGE._replace(name="Qwen-Image", step_seconds=2.5)
+WAN = Model("WAN", steps=4, step_seconds=30.8, head_seconds=1.0, tail_seconds=6.3, has_tokens=True, frames=81)
+LTX = WAN._replace(name="LTX-2", steps=11, step_seconds=4.2)
+GUIDED = FLUX._replace(name="guided", step_seconds=2.0, forwards_per_step=2)
+
+
+class Forecast(unittest.TestCase):
+    def test_shares_follow_the_speeds(self):
+        for slowdowns, percents in (
+            ([1], [50]),
+            ([1, 1], [33, 33]),
+            ([1, 1, 1], [25] * 3),
+            ([2.6], [27]),
+            ([0.5], [66]),
+        ):
+            self.assertEqual(division.share_tokens(slowdowns), percents)
+
+    def test_a_forward_takes_about_as_long_as_its_operations_and_bytes_suggest(self):
+        for whole, slowdowns, counted in ((1.02, [1], 0.63), (1.02, [1, 1, 1], 0.45), (30.8, [2.6], 23.6)):
+            self.assertAlmostEqual(division.forecast_forward(whole, slowdowns) / counted, 1, delta=0.03)
+
+
+class Origins(unittest.TestCase):
+    def test_a_team_is_stored_with_its_shares_and_the_names_of_absent_gpus(self):
+        first, second = Partner("den/cuda:1", "den/GPU-1", 40, True), Partner("den/cuda:2", "den/GPU-2", 15, False)
+        for team in (Team((first,)), Team((first,), True), Team((first, second), True)):
+            stored = origins.StoredOrigins("salt", {"digest": origins.make_shared_origin(team)})
+            (origin,) = stored_origins.parse(stored_origins.format_content(stored)).by_sampling.values()
+            self.assertEqual(origins.read_team(gpus.Household(), origin), team)
+        self.assertEqual(origins.make_shared_origin(Team((first,)))[:2], ("+40=den/GPU-1", "this GPU with den/cuda:1"))
+
+    def test_a_damaged_key_has_no_team(self):
+        for key in ("#", "#+50=a\nb", "#+50=a\n+50=b"):
+            self.assertIsNone(origins.read_team(gpus.Household(), origins.Origin(key, "", Engine.COMFYUI)), key)
+
+
+class Tokens(unittest.TestCase):
+    def start(self, *slowdowns, is_local=True, **settings):
+        """The first slowdown is that of ComfyUI's GPU."""
+        others = [GPU(f"gpu {index}", each, is_local=is_local) for index, each in enumerate(slowdowns[1:], 1)]
+        household = Household([GPU(OWN_GPU, slowdowns[0]), *others])
+        household.settings = dataclasses.replace(household.settings, **settings)
+        self.world = World(household)
+        self.count = 0
+
+    def run_image(self, model, **fields):
+        """Returns the team of a single prompt."""
+        self.count += 1
+        self.prompt = Prompt(str(self.count), model, **fields)
+        self.seconds = self.world.run_queue([self.prompt])
+        self.history = route_view.describe_history(self.world.scheduler.state, self.prompt.id)
+        self.world.wait(60)
+        return self.world.executor.teams[self.prompt.id]
+
+    def list_shares(self, model, **fields):
+        team = self.run_image(model, **fields)
+        return team and (team.divides_tokens, team.list_shares())
+
+    def time_alone(self):
+        household = self.world.household
+        return household.time_work(household.gpus[0], self.prompt).seconds
+
+    def announce(self, model, **fields):
+        self.world.guess = Prompt("", model, seed="next", **fields)
+        self.world.tick_soon()
+        self.world.wait(1)
+        return self.world.read_tab()["route"]["next"]
+
+    def list_purposes(self):
+        sent = (action.job for action in self.world.actions if isinstance(action, actions.SendJob))
+        return [job.purpose for job in sent if not job.is_built_in]
+
+    def test_equal_gpus_divide_each_template_from_the_first_run(self):
+        for slowdowns, shares in (([RTX_3060] * 2, (50, 50)), ([1, 1], (50, 50)), ([1] * 4, (25,) * 4)):
+            for model in (Z_IMAGE, KLEIN, FLUX, QWEN, WAN, LTX):
+                with self.subTest(slowdowns=slowdowns, model=model.name):
+                    self.start(*slowdowns)
+                    self.assertEqual(self.list_shares(model), (True, shares))
+                    self.assertEqual(self.history["warning"], "", "the team has had the first step")
+                    self.assertLess(self.seconds, model.load_seconds + 0.85 * self.time_alone())
+
+    def test_an_rtx_3090_with_a_3060_divides_wan_but_not_z_image(self):
+        self.start(1, RTX_3060)
+        self.assertEqual([self.list_shares(WAN), self.list_shares(Z_IMAGE)], [(True, (73, 27)), None])
+
+    def test_a_much_faster_gpu_takes_a_short_prompt_alone_and_most_of_a_long_one(self):
+        self.start(RTX_3060, 1)
+        self.assertIsNone(self.run_image(Z_IMAGE))
+        self.assertEqual(self.world.places[self.prompt.id], "gpu 1")
+        self.assertEqual(self.list_shares(WAN), (True, (28, 72)))
+
+    def test_a_further_gpu_joins_only_if_it_gains(self):
+        for slowdowns, count in (((1, 1, 12), 1), ((1, 1, 2), 2), ((1,) * 6, 3)):
+            self.start(*slowdowns)
+            self.assertEqual(len(self.run_image(FLUX).partners), count, slowdowns)
+
+    def test_two_conditions_are_rows_on_two_equal_gpus_and_tokens_on_four(self):
+        for count, expected in ((2, (False, (50, 50))), (4, (True, (25,) * 4))):
+            self.start(*[1] * count)
+            self.assertEqual(self.list_shares(GUIDED), expected)
+
+    def test_a_guest_a_unet_and_a_queue_get_no_tokens(self):
+        self.start(1, 1, is_local=False)
+        self.assertIsNone(self.run_image(FLUX))
+        self.start(1, 1)
+        self.assertIsNone(self.run_image(FLUX._replace(has_tokens=False)))
+        self.world.run_queue([Prompt(f"queued {number}", FLUX) for number in range(5)])
+        self.assertNotIn(Purpose.ROWS, self.list_purposes())
+
+    def test_without_the_setting_only_equal_gpus_divide_a_video(self):
+        for answer in (None, False):
+            self.start(1, 1, 1.2, divides_videos=answer)
+            self.assertEqual(
+                [self.run_image(model).list_gpus() for model in (WAN, FLUX)], [["gpu 1"], ["gpu 1", "gpu 2"]]
+            )
+
+    def test_the_tab_the_history_and_the_record_name_the_whole_team(self):
+        names = ["this GPU", "gpu 1", "gpu 2"]
+        self.start(1, 1, 1)
+        shown = self.announce(FLUX)
+        self.assertEqual((shown["gpus"], shown["headline"]), (names, "Runs on this GPU, gpu 1 and gpu 2"))
+        self.run_image(FLUX)
+        record = self.world.read_tab()["records"][-1]
+        self.assertEqual(
+            (record["gpus"], record["reason"]), (names, "gpu 1 and gpu 2 have computed a part of its steps")
+        )
+        self.assertEqual(self.history["samplers"]["sampler"], {"route": "together", "gpus": names, "engine": "comfyui"})
+
+    def test_the_children_load_before_the_sampler_and_repeat_no_prompt_afterwards(self):
+        self.start(1, 1, 1)
+        self.run_image(WAN)
+        self.assertEqual(self.list_purposes(), [Purpose.ROWS] * 2)
+        self.announce(FLUX)
+        self.world.wait(10)
+        self.assertEqual(self.list_purposes()[2:], [Purpose.PRELOAD] * 2)
+
+    def test_a_refusal_stops_only_the_tokens_of_that_workflow_and_size(self):
+        model = GUIDED._replace(refusal="it has a cache")
+        self.start(1, 1, 1, 1)
+        self.assertIsNone(self.run_image(model))
+        self.assertIn("cannot be divided by tokens: it has a cache", self.world.read_tab()["note"])
+        self.world.wait(1800)
+        self.assertEqual(self.list_shares(model), (False, (50, 50)))
+        self.assertEqual(len(self.announce(model, megapixels=2.0)["gpus"]), 4)
+        self.assertEqual(len(self.announce(FLUX)["gpus"]), 4)
+
+    def test_the_route_says_why_a_refused_workflow_is_not_divided(self):
+        model = FLUX._replace(refusal="it has a cache")
+        self.start(1, 1)
+        self.run_image(model)
+        shown = self.announce(model)
+        self.assertEqual(shown["gpus"], ["this GPU"])
+        self.assertIn("it has a cache", shown["reason"])
+
+    def test_a_picked_image_waits_for_its_team_and_keeps_its_shares(self):
+        model = FLUX._replace(load_seconds=60.0)
+        self.start(1, 1, 1.5)
+        team = self.run_image(model)
+        self.run_image(model)
+        self.world.children.crash(self.world.find_gpu("gpu 2"))
+        self.world.household.gpus[2].slowdown = 3.0
+        self.assertEqual((self.run_image(model, seed="1"), self.history["warning"]), (team, ""))
+
+    def test_a_late_child_joins_at_a_later_step_with_a_warning(self):
+        model = FLUX._replace(load_seconds=15.0)
+        self.start(1, 1)
+        self.run_image(model)
+        self.world.post(events.FreeRequested({"unload_models": True, "free_memory": True}))
+        self.world.wait(5)
+        self.assertTrue(self.run_image(model).partners[0].is_equal)
+        self.assertIn("may not repeat", self.history["warning"])
+        self.assertLess(self.seconds, self.time_alone())
+
+    def test_a_long_prompt_starts_its_child_and_a_short_one_does_not_wait_for_that(self):
+        for model, is_divided in ((WAN, True), (Z_IMAGE, False)):
+            self.start(1, 1)
+            self.run_image(model)
+            self.world.rest()
+            self.assertEqual(self.run_image(model) is not None, is_divided, model.name)
+
+    def test_all_partners_drop_out_with_one_and_the_others_take_the_next_prompt(self):
+        for fault in ("freeze", "crash"):
+            self.start(1, 1, 1)
+            self.run_image(FLUX)
+            self.world.run_queue([Prompt(fault, FLUX)], stop_seconds=2.0)
+            getattr(self.world.children, fault)(self.world.find_gpu("gpu 2"))
+            self.world.wait(1.1 * self.time_alone())
+            self.assertEqual(self.world.places.get(fault), HERE)
+            self.assertIn("may not repeat", route_view.describe_history(self.world.scheduler.state, fault)["warning"])
+            self.assertEqual(self.run_image(FLUX).list_gpus(), ["gpu 1"], fault)
+
+
+class TwoSamplers(Script):
+    """Two models of 65 s each, on three equal GPUs."""
+
+    NAMES = ("den/cuda:1", "den/cuda:2")
+    estimates = Estimates({place: Estimate(130.0) for place in (HERE, *NAMES)})
+
+    def find_item(self, *args, **kwargs):
+        item = super().find_item(*args, **kwargs)
+        if not item.plan.has_tokens:
+            item.plan = dataclasses.replace(item.plan, has_tokens=True)
+        return item
+
+    def setUp(self):
+        super().setUp()
+        listed = (make_gpu(name, is_local=True, uuid=name, equals_own=True) for name in self.NAMES)
+        self.household = gpus.Household(tuple(listed))
+        self.tick()
+        for _ in self.NAMES:
+            self.make_ready()
+        second = sampler(seed=1, cfg=1.0, steps=2, latent_image=["sampler", 0])
+        nodes = self.prompt(1, sampler=sampler(seed=1, cfg=1.0, steps=2), second=second)
+        nodes["decode"]["inputs"]["samples"] = ["second", 0]
+        self.take_prompt(nodes, "video", {})
+        self.teams = dict(self.ask(events.PlacementAsked(), actions.Placed).teams)
+        self.team = self.teams["sampler"]
+        self.post(events.TurnPlaced())
+
+    def list_jobs(self, purpose):
+        return [each.job for each in self.list_actions(actions.SendJob) if each.job.purpose is purpose]
+
+    def ask_for(self, node="sampler", index=0):
+        return self.ask(events.RowsMissing(node, self.team, self.team.partners[index]), actions.Decision)
+
+    def test_the_children_load_only_the_first_model_while_comfyui_encodes(self):
+        self.tick()
+        preloads = self.list_jobs(Purpose.PRELOAD)
+        self.assertEqual([(job.gpu, len(job.cut.targets)) for job in preloads], [(name, 1) for name in self.NAMES])
+        self.post(events.SharingBegan("sampler", self.team))
+        for job in preloads:
+            self.report(events.JobEnded(job.id))
+        self.assertEqual([job.gpu for job in self.list_jobs(Purpose.ROWS)], list(self.NAMES))
+
+    def test_the_second_sampler_gets_its_jobs_as_soon_as_the_first_ones_have_ended(self):
+        self.assertEqual(self.teams, dict.fromkeys(("sampler", "second"), self.team))
+        self.post(events.SharingBegan("sampler", self.team))
+        self.post(events.StepMade("sampler", 2, 2))
+        self.post(events.SharingEnded(self.team))
+        self.post(events.SharingBegan("second", self.team))
+        self.assertEqual((self.ask_for("second").choice, self.ask_for("second").job), (Choice.WAIT, None))
+        for job in self.list_jobs(Purpose.ROWS):
+            self.report(events.JobEnded(job.id))
+        later = self.list_jobs(Purpose.ROWS)[2:]
+        self.assertEqual([job.cut.targets for job in later], [["second"]] * 2)
+        self.assertEqual([self.ask_for("second", index).job for index in range(2)], later)
+
+    def test_low_ram_ends_no_child_between_the_samplers(self):
+        self.post(events.SharingBegan("sampler", self.team))
+        self.post(events.StepMade("sampler", 2, 2))
+        self.post(events.SharingEnded(self.team))
+        self.facts.update(is_ram_low=True, ram_shortage=NO_RAM)
+        for job in self.list_jobs(Purpose.ROWS):
+            self.report(events.JobEnded(job.id))
+        self.assertEqual(self.list_actions(actions.StopChild), [])
+
+    def test_the_wait_for_the_team_begins_when_comfyui_has_loaded_and_lasts_for_one_steps_gain(self):
+        self.post(events.SharingBegan("sampler", self.team))
+        self.now += 30
+        self.assertIs(self.ask_for().choice, Choice.WAIT)
+        self.now += 19
+        self.assertIs(self.ask_for(index=1).choice, Choice.WAIT)
+        self.now += 2
+        decision = self.ask_for(index=1)
+        self.assertEqual((decision.choice, decision.job.gpu), (Choice.COMPUTE, self.NAMES[1]))
+
+    def test_slow_slots_end_the_division_for_the_second_sampler_too(self):
+        self.post(events.SharingBegan("sampler", self.team))
+        self.post(events.SharingEnded(self.team, Reason.TOKENS_TOO_SLOW()))
+        self.post(events.SharingBegan("second", self.team))
+        self.assertEqual(self.ask_for("second"), actions.Decision(Choice.COMPUTE, Reason.TOKENS_TOO_SLOW()))
+        self.assertEqual(len(self.list_actions(actions.CancelJob)), 2)
+
+    def test_a_child_without_the_ram_for_the_models_ends_the_division_with_that_cause(self):
+        self.refusals = [{"error": NO_RAM, "is_refused": True}]
+        self.post(events.SharingBegan("sampler", self.team))
+        decision = self.ask_for(index=1)
+        self.assertEqual(decision.choice, Choice.COMPUTE)
+        self.assertIn(NO_RAM, decision.reason)
