@@ -26,7 +26,7 @@ from ..node_outputs.outputs.tracer import Tracer
 from ..node_outputs.variables import labels
 from ..scheduler import events
 from ..scheduler.actions import Choice
-from ..scheduler.placement.division import Division, Partner, divide
+from ..scheduler.placement.division import Division, Partner, Team, divide
 from ..scheduler.placement.routes import MIN_SHARED_SPEEDUP
 from ..scheduler.reasons import Reason
 from ..shared_forward import steps
@@ -104,6 +104,10 @@ class SharedSampling:
         self._waited_seconds = 0.0
         self._step_count = 0
 
+    @property
+    def team(self) -> Team:
+        return Team((self.partner,))
+
     def __deepcopy__(self, memo: dict[int, Any]) -> SharedSampling:
         """Guidance nodes copy the model's options, which hold this object's wrapper."""
         return self
@@ -119,7 +123,7 @@ class SharedSampling:
             self._outcome = Outcome()
             value = record(call, lambda recorded: steps.replace_sampler(recorded, self._sample).run())
         finally:
-            self._dispatcher.post(events.SharingEnded(self.partner, self._obstacle))
+            self._dispatcher.post(events.SharingEnded(self.team, self._obstacle))
         if self.is_divided:
             self._show_outcome()
         return value
@@ -130,7 +134,7 @@ class SharedSampling:
         try:
             if found := steps.find_obstacle(call.args[0]):
                 return Reason.COUPLED_ROWS(patch=found)
-            self._dispatcher.post(events.SharingBegan(self._node, self.partner))
+            self._dispatcher.post(events.SharingBegan(self._node, self.team))
             self._key = self._keys.compute(call)
             self._rounded = results.read_rounded(call)
         except NoKey as error:
@@ -225,7 +229,7 @@ class SharedSampling:
         except Exception as error:  # Another PC may send anything.
             log.debug("distorch: cannot use the rows of %s", self.partner.gpu, exc_info=True)
             self._obstacle = Reason.ROWS_UNREADABLE(error=repr(error))
-        self._dispatcher.post(events.SharingEnded(self.partner, self._obstacle))
+        self._dispatcher.post(events.SharingEnded(self.team, self._obstacle))
         return None
 
     def _send(self, sent: steps.Rows) -> bool:
@@ -246,7 +250,7 @@ class SharedSampling:
         """Raises Unusable unless the child has the same model, conditions and code."""
         if greeting["key"] != self._key.whole:
             obstacle = Reason.OTHER_SAMPLING(difference="another model or conditioning")
-            self._dispatcher.post(events.SharingEnded(self.partner, obstacle, has_other_model=True))
+            self._dispatcher.post(events.SharingEnded(self.team, obstacle, has_other_model=True))
             raise Unusable(obstacle)
         difference = surroundings.find_difference(self._key.surroundings, greeting["surroundings"])
         if difference := difference or results.find_other_rounded(self._rounded, greeting["rounded"]):
@@ -272,11 +276,11 @@ class SharedSampling:
             if not is_unused and label not in surroundings.CALLERS:  # The key covers the arguments that those pass on.
                 obstacle = Reason.OTHER_SAMPLING(difference=f"used {cause}")
                 if replaced_code.is_function(label):  # Only an earlier job may have used it.
-                    self._dispatcher.post(events.SharingEnded(self.partner, obstacle, is_stale=True))
+                    self._dispatcher.post(events.SharingEnded(self.team, obstacle, is_stale=True))
                 raise Unusable(obstacle)
         if found := pack_files.find_mismatch(observed["files"], labels.list_installed_packs()):
             obstacle = Reason.OTHER_SAMPLING(difference=f"looked for {found.describe(self.partner.gpu)}")
-            self._dispatcher.post(events.SharingEnded(self.partner, obstacle, is_stale=True))
+            self._dispatcher.post(events.SharingEnded(self.team, obstacle, is_stale=True))
             raise Unusable(obstacle)
         used = observed["variables"]
         if label := used["changed"] or self._tracer.variables.find_difference(used, None, self._job.job.is_guest):
@@ -287,10 +291,10 @@ class SharedSampling:
         seconds = 0.0
         while (answer := self._job.rows.await_answer(seconds) if self._job else None) is None:
             comfy.model_management.throw_exception_if_processing_interrupted()
-            question = events.RowsMissing(self._node, self.partner)
+            question = events.RowsMissing(self._node, self.team, self.partner)
             if waiting_since is not None:
                 question = events.RowsMissing(
-                    self._node, self.partner, self._saved_seconds, time.perf_counter() - waiting_since
+                    self._node, self.team, self.partner, self._saved_seconds, time.perf_counter() - waiting_since
                 )
             decision = self._dispatcher.decide(question, 0.0 if self._job else INTERRUPT_SECONDS)
             self._job = self._dispatcher.effects.jobs.get(decision.job.id) if decision.job else None

@@ -78,8 +78,9 @@ class WayChooser:
         placement = placed.placement
         if placement is None:
             samplings = {
-                node: SharedSampling(dispatcher, self._keys, self._tracer, node, partner)
-                for node, partner in placed.partners
+                node: SharedSampling(dispatcher, self._keys, self._tracer, node, team.partners[0])
+                for node, team in placed.teams
+                if not team.divides_tokens
             }
             return SharedForward(dispatcher, running, samplings) if samplings else Alone(dispatcher, running)
         if placement.keeps_loaders:

@@ -54,7 +54,7 @@ class SharedForward(Way):
         sampling = self._samplings.get(sampler)
         if sampling is None or not sampling.is_divided:
             return events.SamplingEnded(sampler, HERE, Engine.COMFYUI)
-        return events.SamplingEnded(sampler, HERE, Engine.COMFYUI, sampling.partner, sampling.has_replaced_partner)
+        return events.SamplingEnded(sampler, HERE, Engine.COMFYUI, sampling.team, sampling.has_replaced_partner)
 
     def list_remote_nodes(self) -> Collection[str]:
         return self._samplings.keys()

@@ -19,13 +19,13 @@ def find_module(name):
 async def always_share(request):
     """With is_equal false, the first step waits for the child."""
     fields = await request.json()
-    situations = find_module("situations")
+    teams = find_module("teams")
 
     def find_sharing(state, *_):
         (gpu,) = state.household.usable
-        partner = situations.Partner(gpu.name, gpu.key, fields["percent"], fields["is_equal"] and gpu.equals_own)
-        return situations.Sharing(partner, situations.route_times.Timing(1e-3), is_ready=True)
+        partner = teams.Partner(gpu.name, gpu.key, fields["percent"], fields["is_equal"] and gpu.equals_own)
+        return teams.Sharing(teams.Team((partner,)), teams.Timing(1e-3))
 
-    situations._find_sharing = find_sharing
+    teams.find_sharing = find_sharing
     find_module("partners")._is_worth_waiting = lambda *_: True  # A busy machine must not decide a check.
     return web.json_response({})
