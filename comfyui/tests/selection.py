@@ -61,7 +61,7 @@ def load(arguments):
         return loader.loadTestsFromNames(map(add_folder, options.names))
     suite = loader.discover(str(LONG_TESTS.parent))
     if loader.errors:
-        return suite
+        raise SystemExit("\n".join(loader.errors))
     tests = list(flatten(suite))
     if options.short:
         tests = omit_long_tests(tests)

@@ -190,6 +190,7 @@ def _start_job(state: State, running: Running, sampler: SharedSampler, partner: 
             return
         running.chosen_gpu = ""
         job = jobs.create(state, running.item, cut, gpu, Purpose.ROWS, "it shares ComfyUI's steps")
+        job.divides_tokens = sampler.team.divides_tokens
         running.partner_jobs[gpu] = job
         jobs.prepare(state, job, child, state.held)
     elif (busy := child.job) is not None and not busy.is_done:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from ...prompts.graph import Link, ancestors
 from ...prompts.plan import NO_JOB, Cut, JobPlan, Plan, WorkerKind
 from ..retries.failures import Failure
-from ..timing.pace import Pace
+from ..timing.pace import Change, Pace
 
 if TYPE_CHECKING:
     from ..queued import Queued
@@ -83,6 +83,7 @@ class Job:
     is_only_user: bool = False  # ComfyUI neither has its models nor plans to compute with them.
     is_delivering: bool = False  # Its child and its GPU are free, and only its results have yet to arrive.
     has_equal_gpu: bool = False  # See GPU.rounds_like_own.
+    divides_tokens: bool = False  # It belongs to a team of tokens.
     device: str = ""  # The name of its GPU on that GPU's PC.
     returned: Link | None = None  # The output that its child sends to ComfyUI, for Check with my workflow.
     subject: object = None  # The GPU that the built-in prompt checks. See proofs.Subject.
@@ -118,6 +119,11 @@ class Job:
     def is_built_in(self) -> bool:
         """Whether it is a check that runs the built-in prompt."""
         return self.purpose is Purpose.CHECK and self.reference is None
+
+    @property
+    def warms_up(self) -> bool:
+        """Whether it makes a forward before its first rows. The members of a team of tokens load in their first step."""
+        return self.pace.change is not Change.NONE and not self.divides_tokens
 
     @property
     def tries_steps(self) -> bool:

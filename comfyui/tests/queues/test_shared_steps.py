@@ -154,3 +154,92 @@ class DirectChild(Partner, SharedRig):
         result = self.comfyui.wait_for_result(prompt_id)
         self.assertIn("may not repeat", result.history["distorch"]["warning"])
         self.assert_like_alone(prompt, result)
+
+
+def make_large_prompt(**nodes):
+    """It has no guidance, and the fewest tokens that are divided."""
+    latent = node("EmptySD3LatentImage", width=512, height=512, batch_size=1)
+    return make_prompt(**{"latent": latent, "sampler": make_sampler(steps=3), **nodes})
+
+
+class Tokens(SharedRig):
+    HAS_TWO_GPUS = True
+    list_gpus = Partner.list_gpus
+    assert_like_alone = Partner.assert_like_alone
+
+    @classmethod
+    def setUpClass(cls):
+        super().setUpClass()
+        cls.rig.warm_up(make_prompt())
+        cls.rig.write_settings(NEW_SETUP)
+        cls.comfyui.request("/probe/share-single-images", {"is_on": False})
+
+    def setUp(self):
+        self.share()
+        self.comfyui.request("/distorch/retry", {})
+        self.rig.settle()
+        self.both = ["this GPU", self.rig.helper]
+
+    def share(self, **fields):
+        self.comfyui.request("/probe/share-steps", {"is_equal": True, "divides_tokens": True, **fields})
+
+    def assert_stays(self, prompt, sentence):
+        result = self.comfyui.run(prompt)
+        self.assertEqual((self.list_gpus(result), result.history["distorch"]["warning"]), (["this GPU"], ""))
+        self.assertTrue(result.values.equal(self.rig.alone.run(prompt).values))
+        self.assertIn(sentence, self.rig.read_status()["note"])
+
+    def test_both_gpus_compute_each_forward_and_a_picked_image_is_divided_again(self):
+        prompt = make_large_prompt()
+        first = self.comfyui.run(prompt)
+        self.assertEqual(self.list_gpus(first), self.both, self.comfyui.read_log())
+        self.assertEqual(first.history["distorch"]["warning"], "")
+        self.assert_like_alone(prompt, first)
+        self.comfyui.request("/probe/share-steps", {"is_equal": None})
+        self.assertEqual(self.list_gpus(self.comfyui.run(make_prompt())), ["this GPU"])
+        again = self.comfyui.run(prompt)
+        self.assertEqual(self.list_gpus(again), self.both, self.comfyui.read_log())
+        self.assertTrue(again.values.equal(first.values))
+
+    def test_a_slow_division_leaves_comfyuis_own_result(self):
+        self.share(min_speedup=1000)
+        latent = node("EmptySD3LatentImage", width=528, height=512, batch_size=1)  # No block check has passed for it.
+        self.assert_stays(make_large_prompt(latent=latent), "a divided block was not faster")
+
+    def test_too_few_tokens_leave_comfyuis_own_result(self):
+        self.assert_stays(make_prompt(), "none of its blocks gets enough tokens")
+
+    def test_a_child_that_joins_late_causes_a_warning(self):
+        self.share(joins_late=True)
+        result = self.comfyui.run(make_large_prompt())
+        self.assertEqual(self.list_gpus(result), self.both, self.comfyui.read_log())
+        self.assertIn("may not repeat", result.history["distorch"]["warning"])
+
+    def stop_child_during(self, prompt):
+        """Freezes the child after the first step. Returns the prompt's id and the child's."""
+        gate = self.comfyui.close_gate("parent", find_seed(prompt), 1)
+        prompt_id = self.comfyui.submit(prompt)
+        self.comfyui.wait_at_gate(gate)
+        pid = [event["pid"] for event in self.comfyui.read_child_events() if event["kind"] == "load"][-1]
+        os.kill(pid, signal.SIGSTOP)
+        self.comfyui.open_gate(gate)
+        return prompt_id, pid
+
+    def test_cancel_during_an_exchange_frees_the_child(self):
+        prompt_id, pid = self.stop_child_during(make_large_prompt())
+        try:
+            self.comfyui.request("/interrupt", {})
+            self.assertIn("execution_interrupted", self.comfyui.wait_for_result(prompt_id).messages)
+        finally:
+            os.kill(pid, signal.SIGCONT)
+        self.assertEqual(self.rig.settle()["jobs"], 0)
+        self.assertEqual(self.list_gpus(self.comfyui.run(make_large_prompt())), self.both, self.comfyui.read_log())
+
+    def test_with_a_lost_child_comfyui_repeats_only_that_step(self):
+        prompt = make_large_prompt()
+        prompt_id, pid = self.stop_child_during(prompt)
+        os.kill(pid, signal.SIGKILL)
+        result = self.comfyui.wait_for_result(prompt_id)
+        self.assertEqual((self.list_gpus(result), result.local_steps), (self.both, 3))
+        self.assertIn("may not repeat", result.history["distorch"]["warning"])
+        self.assert_like_alone(prompt, result)

@@ -50,6 +50,7 @@ from node_outputs.chosen_devices import ChosenDevices
 from node_outputs.essentials import Essentials
 from node_outputs.shared_steps import SharedSteps
 from one_pc.checks import OnePC
+from one_pc.divided_tokens import DividedTokens, EveryClassDivided
 from PIL import Image, ImageChops, ImageStat
 from processes import wait_for
 from report import distance, row
@@ -702,6 +703,8 @@ ORDER = {
     endpoint_page.EndpointPage: 60,
     simulated_gpu.SimulatedGPU: 150,
     OnePC: 180,
+    DividedTokens: 120,
+    EveryClassDivided: 240,
     NodeOutputs: 240,
     ChosenDevices: 40,
     SharedSteps: 120,
@@ -747,7 +750,7 @@ def run(a) -> int:
             folder = a.keep.resolve()
             folder.mkdir(parents=True)
         LaptopWithGuest.options = argparse.Namespace(**vars(a), folder=folder)
-        Essentials.options = SharedSteps.options = ChosenDevices.options = NodeOutputs.options = OnePC.options = GuestPrompts.options = ServedPrompts.options = argparse.Namespace(**vars(a), folder=folder, seeds=parse_seeds(DEFAULT_SEEDS))
+        Essentials.options = SharedSteps.options = ChosenDevices.options = NodeOutputs.options = OnePC.options = DividedTokens.options = EveryClassDivided.options = GuestPrompts.options = ServedPrompts.options = argparse.Namespace(**vars(a), folder=folder, seeds=parse_seeds(DEFAULT_SEEDS))
         began = time.monotonic()
         world = Check.world = World(pathlib.Path(sys.executable), a.comfyui, a.distorch, folder)
         boundary.Boundary.world = quality_dialog.QualityDialog.world = causal_video.CausalVideo.world = world

@@ -10,7 +10,6 @@ from collections.abc import Mapping
 from ...prompts import graph, plan
 from ...prompts.graph import Prompt
 from ...scheduler.queued import Outputs
-from ...scheduler.timing.pace import Change
 from ...scheduler.workers.job import Job, Purpose
 from ..hardware import memory
 from ..protocol import payload
@@ -42,7 +41,7 @@ def make_bare_request(job: Job, prompt: Prompt, targets: list[str]) -> JobReques
         "saving": [],
         "unexpandable": [],
         "serves_rows": job.purpose is Purpose.ROWS,
-        "warms_up": job.pace.change is not Change.NONE,
+        "warms_up": job.warms_up,
         "tries_steps": job.tries_steps,
         "source_files": {},
         "checked_code": "",

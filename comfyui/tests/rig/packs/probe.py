@@ -290,33 +290,37 @@ def install(routes):
         return web.json_response({})
 
     steps = load("shared_forward.steps")
-    sampling = load("executor.shared_steps").SharedSampling
-    describe_runtime, send_rows = steps.describe_runtime, sampling._send
+    link = load("executor.partner_link").PartnerLink
+    describe_runtime, join = steps.describe_runtime, link.join
 
     @routes.post("/probe/share-steps")
     async def share_steps(request):
         """Has the other GPU share all steps, or none if is_equal is null, so that no forecast decides a test.
 
         With joins_late, that GPU joins at the second step. runtime replaces ComfyUI's own description of its runtime.
+        With divides_tokens, min_speedup is that which the block check needs.
         """
         fields = await request.json()
         is_equal = fields["is_equal"]
 
-        def send_late(self, rows):
-            return self._step_count > 0 and send_rows(self, rows)
+        def join_late(self):
+            self.attempts = getattr(self, "attempts", 0) + 1
+            return self.attempts > 1 and join(self)
 
         def share_always(state, *_):
             if not state.household.usable:
                 return None
             (gpu,) = state.household.usable
-            return teams.Sharing(teams.Team((teams.Partner(gpu.name, gpu.key, 50, is_equal),)), teams.Timing(1.0))
+            team = teams.Team((teams.Partner(gpu.name, gpu.key, 50, is_equal),), fields.get("divides_tokens", False))
+            return teams.Sharing(team, teams.Timing(1.0))
 
         teams = load("scheduler.placement.teams")
         override(teams, "find_sharing", (lambda *_: None) if is_equal is None else share_always)
         waiting = load("scheduler.placement.partners")
         override(waiting, "_is_worth_waiting", lambda *_: True)  # A busy machine must not decide a test.
         override(waiting, "_should_await_greeting", lambda *_: True)
-        override(sampling, "_send", send_late if fields.get("joins_late") else send_rows)
+        override(link, "join", join_late if fields.get("joins_late") else join)
+        override(load("shared_forward.block_check"), "MIN_SPEEDUP", fields.get("min_speedup", 0))
         override(steps, "describe_runtime", lambda: fields.get("runtime", describe_runtime()))
         return web.json_response({})
 

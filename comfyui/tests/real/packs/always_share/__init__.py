@@ -12,20 +12,21 @@ NODE_CLASS_MAPPINGS = {}
 
 
 def find_module(name):
-    return next(module for path, module in list(sys.modules.items()) if path.endswith(f".scheduler.placement.{name}"))
+    return next(module for path, module in list(sys.modules.items()) if path.endswith(f".{name}"))
 
 
 @PromptServer.instance.routes.post("/always-share")
 async def always_share(request):
     """With is_equal false, the first step waits for the child."""
     fields = await request.json()
-    teams = find_module("teams")
+    teams = find_module("placement.teams")
 
     def find_sharing(state, *_):
         (gpu,) = state.household.usable
         partner = teams.Partner(gpu.name, gpu.key, fields["percent"], fields["is_equal"] and gpu.equals_own)
-        return teams.Sharing(teams.Team((partner,)), teams.Timing(1e-3))
+        return teams.Sharing(teams.Team((partner,), fields.get("divides_tokens", False)), teams.Timing(1e-3))
 
     teams.find_sharing = find_sharing
-    find_module("partners")._is_worth_waiting = lambda *_: True  # A busy machine must not decide a check.
+    find_module("placement.partners")._is_worth_waiting = lambda *_: True  # A busy machine must not decide a check.
+    find_module("shared_forward.block_check").BlockCheck.judge = lambda _: None
     return web.json_response({})
