@@ -195,7 +195,8 @@ def replace_methods(gpu: GPU, module: Any, names: tuple[str, ...], weights: Weig
     architecture = tracing.describe_model(module)
     for name in names:
         if hasattr(module, name):
-            setattr(module, name, TimedCall(gpu, getattr(module, name), f"{architecture} {name}", weights, is_diffusion))
+            call = TimedCall(gpu, getattr(module, name), f"{architecture} {name}", weights, is_diffusion)
+            setattr(module, name, call)
 
 
 def adopt(gpu: GPU, output: Any) -> None:

@@ -8,7 +8,6 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"path/filepath"
 	"slices"
 	"time"
 
@@ -53,6 +52,7 @@ func (setup singleHousehold) measure(ctx context.Context, o *harness.Options, r 
 	if err != nil {
 		return err
 	}
+	o.AddCleanup(func() { _ = os.Remove(setup.describeStandIn(files).FileCache) }) // An earlier cleanup may have removed it.
 	alone := make([]singleBaseline, len(setup.scenes))
 	for i, s := range setup.scenes {
 		if alone[i], err = setup.readAlone(ctx, o, s, files); err != nil {
@@ -87,11 +87,11 @@ func (setup singleHousehold) measure(ctx context.Context, o *harness.Options, r 
 	return nil
 }
 
-// describeStandIn returns the settings of ComfyUI and its children. files is the folder of the model files. It is in
-// shared memory, the only place in which a child may write the state of the file cache.
+// describeStandIn returns the settings of ComfyUI and its children. files is the folder of the model files. The state
+// of the file cache is beside it, because a child may write only files that are directly in shared memory.
 func (setup singleHousehold) describeStandIn(files string) standInSettings {
 	return standInSettings{
-		loadingCosts: singleLoading, RAM: setup.ram, KernelSpeedup: setup.kernelSpeedup, FileCache: filepath.Join(files, "file-cache.json"),
+		loadingCosts: singleLoading, RAM: setup.ram, KernelSpeedup: setup.kernelSpeedup, FileCache: files + "-file-cache.json",
 	}
 }
 

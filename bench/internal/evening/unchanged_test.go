@@ -136,7 +136,7 @@ func TestUnchangedFigures(t *testing.T) {
 func TestParseCounters(t *testing.T) {
 	const standInLog = "read a.safetensors\nload Flux2\ntrace 2.5\ncall 1.5\nforward \nout-of-memory 9\ncall 0.25\n"
 	got := parseCounters("distorch: this prompt was sampled ahead on attic\nPrompt executed\n", standInLog)
-	if want := (unchangedCounters{served: 1, loads: 2, traces: 1, forwards: 1, memoryErrors: 1, localSeconds: 1.75}); got != want {
+	if want := (unchangedCounters{served: 1, loads: 2, traces: 1, traceSeconds: 2.5, forwards: 1, memoryErrors: 1, localSeconds: 1.75}); got != want {
 		t.Errorf("got %+v, want %+v", got, want)
 	}
 }
