@@ -76,10 +76,10 @@ class Checker:
 
     # The following methods are for ComfyUI's execution thread.
 
-    def note_workflow(self, item: Queued) -> bool:
+    def note_workflow(self, item: Queued, is_divided: bool = False) -> bool:
         if not self._household.gpus or not item.plan.loaders or item.plan.find_job() is None:
             return False
-        workflow = self._latest = _identify(item)
+        workflow = self._latest = _identify(item, is_divided)
         return any(self._is_due(gpu, workflow) for gpu in self._with_workers)
 
     def describe_model(self, patcher: Any, conditions: list[Any], options: dict[str, Any]) -> OwnModel:
@@ -118,7 +118,7 @@ class Checker:
 
     def _identify_reference(self, reference: Reference) -> Workflow:
         kept = self._kept
-        return kept[1] if kept is not None and kept[0] is reference else _identify(reference.item)
+        return kept[1] if kept is not None and kept[0] is reference else _identify(reference.item, reference.is_divided)
 
     def _compare(self, job: Job, repeat: Repeat, has_other_version: bool) -> list[Finding]:
         if not job.tries_steps:  # A proof has found all results bit-identical, unless the code was ComfyUI's after all.
@@ -233,11 +233,12 @@ class Checker:
             self._attempts.remove_if(lambda attempt, _: is_outdated(attempt[0]))
 
 
-def _identify(item: Queued) -> Workflow:
-    """A plan has no version key if no guest could run it."""
+def _identify(item: Queued, is_divided: bool) -> Workflow:
+    """A plan has no version key if no guest could run it. A division by tokens needs a check of its own."""
     plan = item.plan
     key = omit_numbers(plan.version_key)
     key = key or graph.digest([plan.structure, [files.identify(plan.prompt[node]) for node in sorted(plan.movable)]])
+    key = graph.digest([key, "tokens"]) if is_divided else key
     setup = graph.digest(sorted(describe_setup(item, sampler) for sampler in plan.loaders))
     return Workflow(pins.name_model(plan) or "this workflow", key, setup)
 

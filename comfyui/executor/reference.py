@@ -45,17 +45,19 @@ class ReferenceRecorder:
         self._samplings: dict[str, OwnResult] = {}  # By node: its first sampling, without outputs.
 
     @classmethod
-    def begin(cls, dispatcher: Dispatcher, running: RunningPrompt, is_shared: bool = False) -> ReferenceRecorder | None:
+    def begin(
+        cls, dispatcher: Dispatcher, running: RunningPrompt, is_shared: bool = False, is_divided: bool = False
+    ) -> ReferenceRecorder | None:
         """Returns None if no worker needs this prompt. One with shared steps can serve only for a spot check."""
         item = running.item
 
         def read(state: State) -> tuple[bool, bool]:
             needs_proof = not is_shared and checks.needs_proof(state, item.plan)
-            has_reference = checks.has_reference(state, item.plan, needs_proof)
+            has_reference = checks.has_reference(state, item.plan, needs_proof, is_divided)
             return needs_proof, bool(checks.list_gpus(state)) and not has_reference
 
         needs_proof, is_wanted = dispatcher.query(read)
-        is_unchecked = dispatcher.checks.note_workflow(item)
+        is_unchecked = dispatcher.checks.note_workflow(item, is_divided)
         return cls(dispatcher, running, needs_proof) if is_wanted and (needs_proof or is_unchecked) else None
 
     def handle(self, node: str, call: Call, run: first_steps.Run = Call.run) -> Any:
@@ -78,8 +80,11 @@ class ReferenceRecorder:
         if steps is not None and steps["forward"] is not None:
             steps["forward"] = first_steps.select_rows(steps["forward"], conditions, images)
 
-    def finish(self, computed: Set[str], find_outputs: Callable[[str], Outputs | None]) -> None:
-        """Offers the results if all samplers are among computed, the nodes that have run in this prompt."""
+    def finish(self, computed: Set[str], find_outputs: Callable[[str], Outputs | None], is_divided: bool = False) -> None:
+        """Offers the results if all samplers are among computed, the nodes that have run in this prompt.
+
+        For is_divided, see Reference.
+        """
         plan = self._item.plan
         planned = plan.find_job()
         if planned is None or not planned.samplers <= computed:
@@ -95,7 +100,9 @@ class ReferenceRecorder:
         if self._is_complete or nodes:
             stamps = self._loaded_files.list_stamps({node: self._item.prompt[node] for node in plan.digests})
             own = repeats.OwnResults(results, self._dispatcher.effects.replaced_code.describe(), stamps)
-            self._dispatcher.post(events.ReferenceMade(Reference(self._item, own, nodes, self._is_complete)))
+            self._dispatcher.post(
+                events.ReferenceMade(Reference(self._item, own, nodes, self._is_complete, is_divided))
+            )
 
     def _reserve(self, value: Any) -> bool:
         """Returns False if the reference has no space for a value."""

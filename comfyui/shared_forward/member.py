@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""One process's part of a step whose forwards are divided by tokens. docs/design/shared-forward.md has the design."""
+"""One process's part of a step whose forwards are divided by tokens. docs/design/routes.md has the design."""
 
 from __future__ import annotations
 

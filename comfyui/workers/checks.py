@@ -38,7 +38,7 @@ class Checks(Protocol):
     def list_excluded(self, gpus: Sequence[GPU]) -> tuple[str, ...]:
         """Returns the names of the GPUs that have failed a check."""
 
-    def note_workflow(self, item: Queued) -> bool:
+    def note_workflow(self, item: Queued, is_divided: bool = False) -> bool:
         """Is called before ComfyUI's own models compute a prompt. Returns whether a GPU is due for its spot check."""
 
     def describe_model(self, patcher: Any, conditions: list[Any], options: dict[str, Any]) -> object:

@@ -38,7 +38,8 @@ class SharedForward(Way):
         self._dispatcher.post(events.TurnPlaced())
         teams = [sampling.team for sampling in self._samplings.values()]
         self._running.partners.update(partner.gpu for team in teams for partner in team.partners)
-        self._reference = ReferenceRecorder.begin(self._dispatcher, self._running, is_shared=True)
+        is_divided = any(team.divides_tokens for team in teams)
+        self._reference = ReferenceRecorder.begin(self._dispatcher, self._running, True, is_divided)
 
     async def run_node(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
         with call_cache.handling(self._make_handler(node)), self._counter.counting():
@@ -66,4 +67,6 @@ class SharedForward(Way):
             for node, sampling in self._samplings.items():
                 if sampling.first_own_rows is not None:
                     self._reference.keep_only_rows(node, *sampling.first_own_rows)
-            self._reference.finish(computed, find_outputs)
+            divided = [each for each in self._samplings.values() if each.team.divides_tokens and each.is_divided]
+            is_divided = any(not each.has_replaced_partner for each in divided)
+            self._reference.finish(computed, find_outputs, is_divided)

@@ -91,10 +91,10 @@ def needs_proof(state: State, plan: Plan) -> bool:
     return any(filters.lacks_only_proof(state, plan, gpu) for gpu in state.household.others)
 
 
-def has_reference(state: State, plan: Plan, is_complete: bool) -> bool:
+def has_reference(state: State, plan: Plan, is_complete: bool, is_divided: bool = False) -> bool:
     """Returns whether the kept reference can stand for a prompt."""
     kept = state.proofs.reference
-    if kept is None or is_complete and not kept.is_complete:
+    if kept is None or is_complete and not kept.is_complete or is_divided and not kept.is_divided:
         return False
     return len({(each.version_key, each.structure, each.weights) for each in (kept.item.plan, plan)}) == 1
 

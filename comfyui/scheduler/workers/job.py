@@ -65,6 +65,7 @@ class Reference:
     results: object  # Of its nodes. Only the driver reads them.
     nodes: frozenset[str]  # A spot check compares these.
     is_complete: bool  # It has all results, as a worker with other code needs them.
+    is_divided: bool = False  # A team has divided its forwards by tokens, so the repeat also checks that division.
 
 
 @dataclasses.dataclass(eq=False)

@@ -27,7 +27,7 @@ class AlternatingModels(Script):
 
     def setUp(self):
         super().setUp()
-        self.checks = mock.Mock(note_workflow=lambda item: False)
+        self.checks = mock.Mock(note_workflow=lambda *_: False)
         self.tracker = Tracker(None)
         self.module = torch.nn.Identity()
         self.tracker._histories[self.module] = History("loader")

@@ -201,6 +201,19 @@ class Tokens(SharedRig):
         self.assertEqual(self.list_gpus(again), self.both, self.comfyui.read_log())
         self.assertTrue(again.values.equal(first.values))
 
+    def test_an_idle_child_repeats_a_divided_step_whole_although_it_has_passed_with_that_workflow(self):
+        def await_pass(before):
+            self.comfyui.wait_until("the child is checked", lambda: self.rig.plan(0.5) and count_passes() > before)
+
+        def count_passes():
+            return self.comfyui.read_log().count("passed the automatic check")
+
+        for is_equal in (None, True):
+            self.share(is_equal=is_equal)
+            before = count_passes()
+            self.comfyui.run(make_large_prompt(sampler=make_sampler(steps=2, sampler_name="euler_ancestral")))
+            await_pass(before)
+
     def test_a_slow_division_leaves_comfyuis_own_result(self):
         self.share(min_speedup=1000)
         latent = node("EmptySD3LatentImage", width=528, height=512, batch_size=1)  # No block check has passed for it.
