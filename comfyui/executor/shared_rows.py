@@ -59,6 +59,8 @@ def _compute_part(step: Step, part: Part) -> Outputs:
 class SharedRows(SharedSampling):
     """ComfyUI divides a step in the same way if it must compute the partner's rows too, so the rounding stays."""
 
+    _waited_seconds = 0.0  # For all of the partner's rows.
+
     def _compute(self, step: Step) -> Outputs:
         parts = divide_step(step.model, step.conds, len(step.x), self._links[0].partner.percent)
         if parts is None:

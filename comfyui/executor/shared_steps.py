@@ -73,7 +73,6 @@ class SharedSampling(abc.ABC):
         self._has_ended = False  # The partners are dismissed.
         self._whole_step_seconds = 0.0  # See events.SharingEnded.
         self._saved_seconds = 0.0  # ComfyUI would have needed these for its partners' part.
-        self._waited_seconds = 0.0
         self._step_count = 0
 
     def __deepcopy__(self, memo: dict[int, Any]) -> SharedSampling:

@@ -38,7 +38,6 @@ class SharedTokens(SharedSampling):
     _member: Member | None = None
     _descriptions: tuple[Hashable, ...] = ()  # See blocks.describe_blocks.
     _forward_seconds = 0.0  # ComfyUI's time for a whole forward, from the block check.
-    _late_rank = 1  # Of the child that ComfyUI has last waited for.
 
     def _find_obstacle(self, guider: Any) -> str:
         if obstacle := super()._find_obstacle(guider):
@@ -67,15 +66,19 @@ class SharedTokens(SharedSampling):
 
     def _divide(self, step: Step) -> Outputs | None:
         """Returns None if a child is not ready for this step."""
-        if self.is_divided:
-            self._links[self._late_rank - 1].confirm_wait(self._saved_seconds, self._waited_seconds)
+        if self._exchange is not None:
+            waits = self._exchange.waited_seconds[1:]
+            self._links[waits.index(max(waits))].confirm_wait(self._saved_seconds, sum(waits))
         if not all(link.join() for link in self._links):
             return None
         start = time.perf_counter()
         with self._explaining():
             self._member = self._member or self._invite()
             outputs = self._compute_together(self._member, step)
-        self._count_gain(self._member.forward_seconds)
+        self._whole_step_seconds = self._forward_seconds * self._member.forward_count
+        self._saved_seconds += self._expect_saving()
+        if self._exchange is not None and not self.is_divided:  # Loading says nothing about later steps.
+            self._exchange.waited_seconds = [0.0] * (1 + len(self._links))
         self.is_divided = True
         names = (wording.THIS_GPU, *(link.partner.gpu for link in self._links))
         self._record_step(dict(zip(names, self._team.list_shares())), start)
@@ -99,7 +102,7 @@ class SharedTokens(SharedSampling):
         combination = self._describe_combination(step)
         self._forward_seconds = state.checked_combinations.get(combination, 0.0)
         kinds = [] if self._forward_seconds else block_check.number_kinds(self._descriptions)
-        check = BlockCheck(kinds) if kinds else None
+        check = BlockCheck(kinds, all(each.is_equal for each in self.team.partners)) if kinds else None
         free_bytes = int(self._guider.model_patcher.get_free_memory(step.x.device))
         sent = steps.TokenStep(
             conditions=step.names, x=step.x, timestep=step.timestep, free_bytes=free_bytes, block_kinds=kinds
@@ -109,10 +112,10 @@ class SharedTokens(SharedSampling):
         with member.dividing(free_bytes, check):
             outputs = step.compute()
         self._await_answers()  # A child may still report a denied action, a failed kernel or another variable.
-        if check is not None and member.forward_seconds:
+        if check is not None and member.forward_count:
             check.judge()
             self._forward_seconds = state.checked_combinations[combination] = check.whole_seconds
-        if not member.forward_seconds and not self.is_divided:
+        if not member.forward_count and not self.is_divided:
             raise Refused("none of its blocks gets enough tokens")
         return outputs
 
@@ -124,28 +127,24 @@ class SharedTokens(SharedSampling):
         dtype = step.model.get_dtype(), step.model.manual_cast_dtype
         return self._descriptions, dtype, kernel, tuple(step.x.shape), len(given), inputs, self._team
 
-    def _count_gain(self, forward_seconds: list[float]) -> None:
-        """Each second beyond ComfyUI's share of a whole forward counts as waiting, except in the first step."""
-        whole_seconds = self._whole_step_seconds = self._forward_seconds * len(forward_seconds)
-        own_seconds = whole_seconds * self._team.list_shares()[0] / 100
-        self._saved_seconds += whole_seconds - own_seconds
-        if self.is_divided:
-            self._waited_seconds += max(0.0, sum(forward_seconds) - own_seconds)
+    def _expect_saving(self) -> float:
+        """Returns the seconds that the partners save in a step like the latest one."""
+        return self._whole_step_seconds * (100 - self._team.list_shares()[0]) / 100
 
-    def _find_saving(self) -> float:
-        """Returns the seconds that the partners will have saved after this step."""
-        return self._saved_seconds + self._whole_step_seconds / 2 if self.is_divided else FIRST_STEP_SECONDS
+    def _weigh(self, further_seconds: float = 0.0) -> tuple[float, float]:
+        """Returns the seconds that the partners will have saved after this step, and ComfyUI's waits for them."""
+        waited_seconds = further_seconds + (sum(self._exchange.waited_seconds) if self._exchange else 0.0)
+        return self._saved_seconds + self._expect_saving() if self.is_divided else FIRST_STEP_SECONDS, waited_seconds
 
     def _await_answers(self) -> None:
         for link in self._links:
-            link.receive(self._find_saving(), self._waited_seconds)
+            link.receive(*self._weigh())
 
     def _on_wait(self, rank: int, seconds: float) -> None:
-        self._late_rank = rank
         link = self._links[rank - 1]
         if seconds < 2 * exchange.REPORT_SECONDS:  # It has reached the previous exchange.
             link.note_progress()
-        link.confirm_wait(self._find_saving(), self._waited_seconds + seconds)
+        link.confirm_wait(*self._weigh(seconds))
 
     @contextlib.contextmanager
     def _explaining(self) -> Iterator[None]:
@@ -161,7 +160,7 @@ class SharedTokens(SharedSampling):
         except MemberLost as error:
             link = self._links[error.rank - 1]
             if error.has_stopped:
-                link.receive(self._find_saving(), self._waited_seconds)  # It raises the error of that child's job.
+                link.receive(*self._weigh())  # It raises the error of that child's job.
             cause = f"{link.partner.gpu} computes it with other operations or types"
             raise Unusable(Reason.TOKENS_REFUSED(cause=cause), link.partner) from None
         except Exception as error:

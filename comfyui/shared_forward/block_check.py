@@ -17,7 +17,10 @@ from . import tokens
 from .tokens import Refused
 
 MAX_ERROR = 0.01  # Of a block's result, relative to its L2 norm. Rounding to bfloat16 changes about 0.003.
+MAX_UNEQUAL_ERROR = 0.1  # Another model of GPU rounds 8-bit products, and LoRAs in 8-bit weights, differently.
 MIN_SPEEDUP = 1.1
+# ComfyUI's share of a whole block cannot take much longer than the divided block, unless it has compiled kernels.
+MAX_OWN_RATIO = 1.1
 CHUNK_ELEMENTS = 1 << 22  # The comparison converts so many values at once.
 
 Call = tuple[tuple[Any, ...], dict[str, Any]]
@@ -51,12 +54,28 @@ def _copy(call: Call) -> Call:
     return copied
 
 
+def _make_repeatable(block: torch.nn.Module, forward: Callable[..., Any]) -> Callable[..., Any]:
+    """Call it before the block's first run. Each run adds a LoRA to a prefetched, offloaded weight in place."""
+    patched = (vars(module) for module in block.modules() if vars(module).get("weight_lowvram_function"))
+    prefetched = filter(None, (attributes.get("_prefetch") for attributes in patched))
+    buffers = [each["xfer_dest"] for each in prefetched if each["signature"] is None and not each["resident"]]
+    copies = [buffer.clone() for buffer in buffers]
+
+    def repeat(*args: Any, **kwargs: Any) -> Any:
+        for buffer, copy in zip(buffers, copies):
+            buffer.copy_(copy)
+        return forward(*args, **kwargs)
+
+    return repeat
+
+
 class BlockCheck:
     """It follows one step in each member. Only ComfyUI, which has rank 0, computes whole blocks and judges."""
 
-    def __init__(self, kinds: Sequence[int]) -> None:
-        """kinds has ComfyUI's result of number_kinds."""
+    def __init__(self, kinds: Sequence[int], is_equal: bool = True) -> None:
+        """kinds has ComfyUI's result of number_kinds. is_equal tells that all members have one model of GPU."""
         self._kinds = kinds
+        self._max_error = MAX_ERROR if is_equal else MAX_UNEQUAL_ERROR
         self._counts = collections.Counter(kinds)
         self._checked: set[Hashable] = set()
         self._whole_seconds: dict[int, float] = {}  # By kind, for all its blocks.
@@ -67,13 +86,13 @@ class BlockCheck:
         """The time of the divided blocks of one forward, if ComfyUI computes them alone."""
         return sum(self._whole_seconds.values())
 
-    def run(self, index: int, forward: Callable[..., Any], call: Call) -> Any:
+    def run(self, index: int, block: torch.nn.Module, forward: Callable[..., Any], call: Call) -> Any:
         """Returns the divided result of a block. Raises Refused or TooSlow."""
         kind = self._kinds[index]
         name = (kind, *(leaf.ndim for leaf in tree_leaves(call) if torch.is_tensor(leaf)))
         if name not in self._checked:
             self._checked.add(name)
-            return self._check(kind, forward, call)
+            return self._check(kind, block, forward, call)
         return forward(*call[0], **call[1])
 
     def judge(self) -> None:
@@ -81,34 +100,37 @@ class BlockCheck:
         if self.whole_seconds < MIN_SPEEDUP * sum(self._divided_seconds.values()):
             raise TooSlow
 
-    def _check(self, kind: int, forward: Callable[..., Any], call: Call) -> Any:
-        """The first run loads the block's weights, so only the later ones are timed."""
+    def _check(self, kind: int, block: torch.nn.Module, forward: Callable[..., Any], call: Call) -> Any:
+        """Only later runs are timed and compared. The first one loads the weights, and rounds a LoRA differently."""
         group = tokens.require_group()
         inputs = _copy(call)
+        repeat = _make_repeatable(block, forward)
         result = forward(*call[0], **call[1])
         if not any(isinstance(leaf, torch.Tensor) for leaf in tree_leaves(result)):
             raise Refused("its blocks return no tensor")
-        whole_inputs, gathered = tokens.gather((inputs, result))
-        whole_seconds = 0.0
-        if group.rank == 0:
-            expected, whole_seconds = self._time(forward, whole_inputs)
-            if not (error := measure_error(gathered, expected)) <= MAX_ERROR:
-                raise Refused(f"a divided block differs from the whole one by {error:.1%}")
-            del expected
-        del gathered
-        _, divided_seconds = self._time(forward, inputs, is_shared=True)
+        expected, whole_seconds = self._time_whole(repeat, inputs)
+        repeated, divided_seconds = self._time(repeat, _copy(inputs), is_shared=True)
+        repeated = tokens.gather(repeated)
+        if group.rank == 0 and not (error := measure_error(repeated, expected)) <= self._max_error:
+            raise Refused(f"a divided block differs from the whole one by {error:.1%}")
+        del expected, repeated
         if group.exchange.broadcast(whole_seconds < MIN_SPEEDUP * divided_seconds):  # It may have been disturbed.
-            divided_seconds = min(divided_seconds, self._time(forward, inputs, is_shared=True)[1])
+            divided_seconds = min(divided_seconds, self._time(repeat, _copy(inputs), is_shared=True)[1])
+        own_seconds = whole_seconds * group.shares[0] / sum(group.shares)
+        if group.exchange.broadcast(own_seconds > MAX_OWN_RATIO * divided_seconds):
+            whole_seconds = self._time_whole(repeat, inputs)[1]
         if group.rank == 0:
-            if whole_seconds * group.shares[0] > MIN_SPEEDUP * divided_seconds * sum(group.shares):
-                whole_seconds = self._time(forward, whole_inputs)[1]  # The first run has compiled or chosen kernels.
             self._record(kind, whole_seconds, divided_seconds)
         return result
+
+    def _time_whole(self, forward: Callable[..., Any], call: Call) -> tuple[Any, float]:
+        """The other members only send their tokens."""
+        whole = tokens.gather(_copy(call))
+        return self._time(forward, whole) if tokens.require_group().rank == 0 else (None, 0.0)
 
     def _time(self, forward: Callable[..., Any], call: Call, is_shared: bool = False) -> tuple[Any, float]:
         """With is_shared, all members begin together, and the slowest one counts."""
         exchange = tokens.require_group().exchange
-        args, kwargs = _copy(call)
 
         def read_clock() -> float:
             exchange.bus.synchronize()
@@ -117,7 +139,7 @@ class BlockCheck:
             return time.perf_counter()
 
         start = read_clock()
-        result = forward(*args, **kwargs)
+        result = forward(*call[0], **call[1])
         return result, read_clock() - start
 
     def _record(self, kind: int, whole_seconds: float, divided_seconds: float) -> None:

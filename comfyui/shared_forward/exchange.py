@@ -31,11 +31,12 @@ STATUS_BYTES = 4096  # For the status lines of all members.
 # A status line has these words. Tags and values alternate between two words, as the slots do.
 LINE_WORDS = 8
 SEQUENCE, STOP, TAG, VALUE = 0, 1, 2, 4
-SPIN_SECONDS = 0.002  # A member sleeps only after this time, because a sleep may last 0.5 ms on Windows.
+# A member sleeps only after this time. On Windows, a sleep may last 0.5 ms, and 16 ms before Python 3.11.
+SPIN_SECONDS = 0.05 if sys.platform == "win32" and sys.version_info < (3, 11) else 0.002
 SLEEP_SECONDS = 0.00005
 REPORT_SECONDS = 0.05
 
-OnWait = Callable[[int, float], None]  # It gets a late member's rank and the seconds so far, and may raise an error.
+OnWait = Callable[[int, float], None]  # It gets a late member's rank and this wait's seconds, and may raise an error.
 
 
 class Address(TypedDict):
@@ -63,14 +64,18 @@ class MemberLost(Exception):
 
 
 def make_address(members: int) -> Address:
-    """Takes at most half of the free shared memory, of which a container may have only 64 MB. Raises OSError."""
-    slot_bytes = MAX_SLOT_BYTES
+    """Takes at most half of the free shared memory, of which a container may have only 64 MB. Raises OSError.
+
+    The caller must call unlink.
+    """
+    address = Address(name=f"distorch-{secrets.token_hex(16)}", members=members, slot_bytes=MAX_SLOT_BYTES)
     if sys.platform != "win32":
         spare_bytes = shutil.disk_usage(FOLDER).free // (4 * members)
-        slot_bytes = min(slot_bytes, spare_bytes - spare_bytes % MIN_SLOT_BYTES)
-    if not slot_bytes:
-        raise OSError(f"{FOLDER} is full; free it, or give the container a larger --shm-size")
-    return Address(name=f"distorch-{secrets.token_hex(16)}", members=members, slot_bytes=slot_bytes)
+        if spare_bytes < MIN_SLOT_BYTES:
+            raise OSError(f"{FOLDER} is full; free it, or give the container a larger --shm-size")
+        address["slot_bytes"] = min(MAX_SLOT_BYTES, spare_bytes - spare_bytes % MIN_SLOT_BYTES)
+        os.close(os.open(os.path.join(FOLDER, address["name"]), os.O_CREAT | os.O_EXCL, 0o600))
+    return address
 
 
 def unlink(address: Address) -> None:
@@ -81,10 +86,10 @@ def unlink(address: Address) -> None:
 
 
 def _open_memory(name: str, size: int) -> mmap.mmap:
-    """Creates the memory unless it exists."""
+    """On Windows, the first member creates the memory."""
     if sys.platform == "win32":
         return mmap.mmap(-1, size, tagname=name)
-    descriptor = os.open(os.path.join(FOLDER, name), os.O_RDWR | os.O_CREAT, 0o600)
+    descriptor = os.open(os.path.join(FOLDER, name), os.O_RDWR)
     try:
         os.posix_fallocate(descriptor, 0, size)  # A full folder would otherwise end the process at a later write.
         return mmap.mmap(descriptor, size)
@@ -119,6 +124,7 @@ class Exchange:
         words = memoryview(memory)[:STATUS_BYTES].cast("Q")
         whole = torch.frombuffer(memory, dtype=torch.uint8)
         self.rank = rank
+        self.waited_seconds = [0.0] * members  # For each other member, in all waits that have ended.
         self.bus = bus.Bus(device, whole)
         self._others = [other for other in range(members) if other != rank]
         self._lines = [words[member * LINE_WORDS :][:LINE_WORDS] for member in range(members)]
@@ -200,3 +206,4 @@ class Exchange:
                 self._on_wait(rank, seconds)
                 report_at = seconds + REPORT_SECONDS
             time.sleep(0 if seconds < SPIN_SECONDS else SLEEP_SECONDS)
+        self.waited_seconds[rank] += time.perf_counter() - start

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -30,7 +29,7 @@ class Member:
     """It serves one sampling. Each member makes the same calls of the model, with the same inputs."""
 
     def __init__(self, patcher: Any, exchange: Exchange, shares: Sequence[int]) -> None:
-        self.forward_seconds: list[float] = []  # Of the latest step's forwards that had a divided block.
+        self.forward_count = 0  # Of the latest step's forwards that had a divided block.
         self._patcher = patcher
         self._model = patcher.model.diffusion_model
         self._group = tokens.Group(exchange.rank, shares, exchange, rules.dispatch)
@@ -46,7 +45,7 @@ class Member:
 
         free_bytes is ComfyUI's free GPU memory, by which all members then batch the conditions.
         """
-        self.forward_seconds = []
+        self.forward_count = 0
         self._check = check
         try:
             with contextlib.ExitStack() as stack:
@@ -75,12 +74,9 @@ class Member:
             override = functools.partial(attention.override, options.get(speed.OVERRIDE))
             kwargs["transformer_options"] = {**options, speed.OVERRIDE: override}
         self._has_divided = False
-        self._group.exchange.bus.synchronize()  # A ControlNet's time must not count.
-        start = time.perf_counter()
         with tokens.activating(self._group), contextlib.ExitStack() as self._restorers:
             output = tokens.gather(forward(*args, **kwargs))
-        if self._has_divided:
-            self.forward_seconds.append(time.perf_counter() - start)
+        self.forward_count += self._has_divided
         return output
 
     def _run_block(self, index: int, forward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -95,7 +91,9 @@ class Member:
                     return forward(*args, **kwargs)
                 args, kwargs = self._divide_argument(x, (args, kwargs))
         self._has_divided = True
-        return forward(*args, **kwargs) if self._check is None else self._check.run(index, forward, (args, kwargs))
+        if self._check is None:
+            return forward(*args, **kwargs)
+        return self._check.run(index, self._blocks[index], forward, (args, kwargs))
 
     def _divide_argument(self, x: torch.Tensor, call: Any) -> Any:
         if getattr(x, rules.RECEIVES_TOKENS, False) and not _has_views(x):

@@ -352,6 +352,8 @@ _SWITCH_READS = [
         "malloc_graph_enabled(...)"),
     *declare(Feature.LOOKAHEAD, Use.READ, "a failed divided step is repeated", "comfy.model_prefetch",
         "cleanup_prefetch_queues()"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "a repeated block must not get its LoRA twice", "comfy.ops",
+        "._prefetch", ".xfer_dest", ".signature", ".resident", "._lowvram_function"),
     *declare(Feature.LOOKAHEAD, Use.OVERRIDDEN, "all members batch the conditions alike", _PATCHER,
         "get_free_memory(device)"),
     *declare(Feature.LOOKAHEAD, Use.READ, "the exchange pins its shared memory", _MANAGEMENT,

@@ -8,6 +8,7 @@ import contextlib
 from unittest import mock
 
 import torch
+import torch.distributed.tensor  # The first operation on a subclass imports it, which two threads cannot do at once.
 
 from comfyui.shared_forward import exchange, rules, tokens
 

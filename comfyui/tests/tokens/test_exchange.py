@@ -73,6 +73,8 @@ class AllGather(unittest.TestCase):
         end = exchange.Exchange(address, 0, CPU, on_wait)
         exchange.unlink(address)
         self.assertFalse(os.path.exists(os.path.join(exchange.FOLDER, address["name"])))
+        with self.assertRaises(FileNotFoundError):  # A late child must leave no file behind.
+            exchange.Exchange(address, 1, CPU, None)
         with self.assertRaises(TimeoutError):
             end.broadcast(0)
         self.assertEqual([call.args[0] for call in on_wait.call_args_list], [1, 1])
@@ -80,7 +82,9 @@ class AllGather(unittest.TestCase):
     def test_a_container_with_little_shared_memory_gets_smaller_slots(self):
         def make(free_bytes):
             with mock.patch("shutil.disk_usage", return_value=types.SimpleNamespace(free=free_bytes)):
-                return exchange.make_address(4)["slot_bytes"]
+                address = exchange.make_address(4)
+            exchange.unlink(address)
+            return address["slot_bytes"]
 
         self.assertEqual([make(64 << 30), make(64 << 20)], [16 << 20, 4 << 20])
         with self.assertRaisesRegex(OSError, "/dev/shm is full.*--shm-size"):

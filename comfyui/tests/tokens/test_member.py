@@ -140,6 +140,27 @@ class Steps(unittest.TestCase):
 
             self.assertIsInstance(self.divide(Model(), change=spoil)[0], tokens.Refused)
 
+    def test_weights_that_comfyui_patches_during_a_run_pass(self):
+        class Rounding(Linear):
+            """Its first run has the exact LoRA, and stores it rounded."""
+
+            def forward(self, x):
+                return super().forward(x) * (1.2 if self.token_counts[1:] else 1)
+
+        class Offloaded(Linear):
+            """Each run adds the LoRA to the prefetched weight."""
+
+            def forward(self, x):
+                return super().forward(x) * self._prefetch["xfer_dest"].add_(0.2)
+
+        for cls in (Rounding, Offloaded):
+            model = Model()
+            layer = model.blocks[0].qkv
+            layer.__class__ = cls
+            layer.weight_lowvram_function = print
+            layer._prefetch = {"xfer_dest": torch.ones(1), "signature": None, "resident": False}
+            self.assertIsInstance(self.divide(model)[0], torch.Tensor, cls)
+
     def test_a_failed_step_leaves_the_model_as_it_was(self):
         def fail(model, rank):
             if rank:

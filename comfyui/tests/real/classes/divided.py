@@ -60,7 +60,7 @@ def sample_divided(pack, case, plain, address, rank):
         member = pack.member.Member(model.current_patcher, exchange, (1, 1))
         with member.dividing(1 << 40, checks.pop() if checks else None):
             outputs = executor(model, *args)
-        counts.append(len(member.forward_seconds))
+        counts.append(member.forward_count)
         return outputs
 
     patcher.add_wrapper_with_key("calc_cond_batch", "divided", compute_step)

@@ -48,7 +48,10 @@ class DividedTokens(unittest.TestCase):
             if value["class_type"] == "KSampler":
                 # The other denoise changes no step, but keeps ComfyUI from using the cached result.
                 value["inputs"].update(steps=2, cfg=sampler.get("cfg", 1.0), denoise=0.99999 if route == "here" else 1)
+        count = len(self.pc.read_status()["records"])
         (run,) = self.pc.run(g)
+        # The next prompt would count as part of a queue.
+        self.pc.wait("the prompt has its record", lambda: len(self.pc.read_status()["records"]) > count)
         (saved,) = run.outputs[g.saved]["latents"]
         latent = safetensors.torch.load_file(self.pc.base / "output" / saved["subfolder"] / saved["filename"])
         (sampled,) = self.pc.comfy.get(f"/history/{run.id}")[run.id]["distorch"]["samplers"].values()
@@ -57,7 +60,7 @@ class DividedTokens(unittest.TestCase):
     def assert_like_alone(self, seed, gpus, patch=lambda g, model: model, **sampler):
         divided, used = self.compute("automatic", seed, patch, sampler)
         note = self.pc.read_status()["note"]
-        self.assertEqual(used, gpus, f"{note}\n{self.pc.comfy.process.tail()}")
+        self.assertEqual(used, gpus, f"{note}\n{self.pc.read_status()['records'][-1]}")
         alone, _ = self.compute("here", seed, patch, sampler)
         error = ((divided - alone).norm() / alone.norm()).item()
         print(f"the latent differs by {error:.1e}", end=" ")
