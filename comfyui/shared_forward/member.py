@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -18,7 +19,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 from ..comfy_internals.host import speed
 from ..scheduler.placement.division import MIN_TOKENS
 from . import attention, blocks, rules, tokens
-from .block_check import BlockCheck
+from .block_check import BlockCheck, Call
 from .exchange import Exchange, MemberLost
 from .tokens import Divided, Refused
 
@@ -80,27 +81,35 @@ class Member:
         return output
 
     def _run_block(self, index: int, forward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Divides the first long argument of the form [batch, tokens, features], unless one is divided already."""
+        """Divides the first long argument of the form [batch, tokens, features], unless one is divided already.
+
+        A model may rely on a block that changes this argument in place, so the model must see such a change.
+        """
         if tokens.active() is None:  # A ControlNet may call the model's blocks.
             return forward(*args, **kwargs)
-        if not any(map(tokens.is_divided, (*args, *kwargs.values()))):
-            tensors = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, torch.Tensor)]
-            if not any(map(tokens.is_divided, tensors)):
-                x = next((each for each in tensors if each.ndim == 3 and each.shape[1] >= MIN_TOKENS), None)
-                if x is None:
-                    return forward(*args, **kwargs)
-                args, kwargs = self._divide_argument(x, (args, kwargs))
+        if any(map(tokens.is_divided, (*args, *kwargs.values()))):
+            return self._run_divided(index, forward, (args, kwargs))
+        tensors = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, torch.Tensor)]
+        if any(map(tokens.is_divided, tensors)):
+            return self._run_divided(index, forward, (args, kwargs))
+        x = next((each for each in tensors if each.ndim == 3 and each.shape[1] >= MIN_TOKENS), None)
+        if x is None:
+            return forward(*args, **kwargs)
+        if isinstance(x, Divided) or _has_one_owner(x):
+            self._restorers.callback(_restore, [_divide_in_place(x)])
+            return self._run_divided(index, forward, (args, kwargs))
+        copy = tokens.divide(x, 1)
+        call = tree_map_only(torch.Tensor, lambda each: copy if each is x else each, (args, kwargs))
+        result = self._run_divided(index, forward, call)
+        if all(x.stride()):  # No block can change an expanded tensor.
+            x.copy_(tokens.gather(copy))
+        return result
+
+    def _run_divided(self, index: int, forward: Callable[..., Any], call: Call) -> Any:
         self._has_divided = True
         if self._check is None:
-            return forward(*args, **kwargs)
-        return self._check.run(index, self._blocks[index], forward, (args, kwargs))
-
-    def _divide_argument(self, x: torch.Tensor, call: Any) -> Any:
-        if getattr(x, rules.RECEIVES_TOKENS, False) and not _has_views(x):
-            self._restorers.enter_context(_dividing_in_place(x))
-            return call
-        divided = tokens.divide(tokens.gather(x), 1)
-        return tree_map_only(torch.Tensor, lambda each: divided if each is x else each, call)
+            return forward(*call[0], **call[1])
+        return self._check.run(index, self._blocks[index], forward, call)
 
 
 def _intercept(stack: contextlib.ExitStack, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
@@ -114,21 +123,24 @@ def _intercept(stack: contextlib.ExitStack, owner: Any, name: str, wrapper: Call
         stack.callback(attributes.update, {name: own})
 
 
-def _has_views(tensor: torch.Tensor) -> bool:
-    """The tensor and the storage's Python object each have one reference."""
-    return bool(torch._C._storage_Use_Count(tensor.untyped_storage()._cdata) > 2)
+def _has_one_owner(tensor: torch.Tensor) -> bool:
+    """Returns False if it has views. Its storage has one reference from it, and one from the storage's own object."""
+    has_views = torch._C._storage_Use_Count(tensor.untyped_storage()._cdata) > 2
+    return not has_views and tensor._use_count() == 1 and not weakref.getweakrefcount(tensor)
 
 
-@contextlib.contextmanager
-def _dividing_in_place(buffer: torch.Tensor) -> Iterator[None]:
-    """Divides a buffer that receives the output of each block. Otherwise each copy to it would be an exchange."""
-    whole = tokens.divide(buffer, 1)
-    torch.utils.swap_tensors(buffer, whole)
-    try:
-        yield
-        whole.copy_(tokens.gather(buffer))  # The model may keep the buffer.
-    finally:
-        torch.utils.swap_tensors(buffer, whole)
+def _divide_in_place(tensor: Any) -> weakref.ref[Any]:
+    """Turns a whole tensor into a divided one, for all variables that hold it. It keeps its old values for _restore."""
+    whole = tokens.divide(tokens.gather(tensor), 1)
+    torch.utils.swap_tensors(tensor, whole)
+    tensor.original = whole
+    return weakref.ref(tensor)
+
+
+def _restore(references: list[weakref.ref[Any]]) -> None:
+    """An input of the forward outlasts it. swap_tensors refuses a tensor with a weak reference, so that is taken."""
+    if (tensor := references.pop()()) is not None:
+        torch.utils.swap_tensors(tensor, vars(tensor).pop("original"))
 
 
 def _run_layer(forward: Callable[..., Any], x: Any, *args: Any, **kwargs: Any) -> Any:

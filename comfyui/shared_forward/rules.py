@@ -17,7 +17,6 @@ from . import attention, tokens
 from .tokens import Divided, Refused, Runs
 
 FUSED_NAMESPACE = "comfy_kitchen"
-RECEIVES_TOKENS = "distorch_receives_tokens"  # This attribute marks a whole tensor that a divided one was copied to.
 
 Rule = Callable[..., Any]  # It takes the operation, and then that operation's arguments.
 
@@ -78,8 +77,6 @@ def _run_whole(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
                 raise Refused(f"it changes all tokens through a view, with {op.overloadpacket.__name__}")
             target.local.copy_(tokens.select_own(whole, target.axis, target.runs))
             result = target if result is whole else result
-        elif op is torch.ops.aten.copy_.default:
-            setattr(target, RECEIVES_TOKENS, True)
     return _wrap(result, 0, ()) if op.is_view and isinstance(args[0], Divided) else result
 
 

@@ -104,10 +104,32 @@ class Steps(unittest.TestCase):
         self.assertEqual([model.blocks[3].qkv.token_counts for model in self.models], [[512], [256], [256]])
         self.assertEqual(self.exchange_count, 5)
 
-    def test_a_buffer_for_the_outputs_of_blocks_costs_one_further_exchange(self):
+    def test_a_buffer_for_the_outputs_of_blocks_costs_no_exchange(self):
         for output in self.divide(Model(has_buffer=True), is_checked=False):
             torch.testing.assert_close(output, self.compute_whole(Model()))
-        self.assertEqual(self.exchange_count, 5 + 2)
+        self.assertEqual(self.exchange_count, 5)
+
+    def test_a_model_sees_what_a_block_has_changed_in_place(self):
+        class InPlace(Model):
+            def forward(self, x, transformer_options):
+                padded = torch.cat([x, x], 2)
+                x = padded[..., :WIDTH] if self.has_buffer else x.clone()
+                for block in self.blocks:
+                    block(x, transformer_options)
+                return x + padded[..., :WIDTH]
+
+        for is_view in (False, True):
+            torch.testing.assert_close(self.divide(InPlace(is_view))[0], self.compute_whole(InPlace(is_view)))
+
+    def test_a_tensor_that_outlasts_the_forward_is_whole_again(self):
+        class Keeping(Model):
+            def forward(self, x, transformer_options):
+                self.kept = x.clone()
+                return self.blocks[0].qkv(self.blocks[1](self.kept, transformer_options))
+
+        self.divide(Keeping())
+        self.assertIs(type(self.models[0].kept), torch.Tensor)
+        self.assertEqual(self.models[0].kept.shape, X.shape)
 
     def test_few_tokens_stay_whole(self):
         outputs = self.divide(Model(), x=X[:, :1023])
