@@ -152,7 +152,7 @@ class StopChild(Action):
 
 @dataclass(frozen=True)
 class UnloadChild(Action):
-    """Has a worker drop its models and its cache after its present job. It answers with ChildUnloaded."""
+    """Has a worker drop its models and its cache after its present job."""
 
     child: int
 
@@ -162,21 +162,6 @@ class UnloadGuest(Action):
     """Does the same for a guest."""
 
     gpu: str
-
-
-@dataclass(frozen=True)
-class ReleaseGuest(Action):
-    """Has a guest unload, and leave its GPU to the agent. GuestUnloaded or GuestClosed follows."""
-
-    gpu: str
-
-
-@dataclass(frozen=True)
-class StartStandbyGuest(Action):
-    """Starts a guest beside the agent's models. Its first job's driver has those leave."""
-
-    gpu: str
-    device: str
 
 
 @dataclass(frozen=True)

@@ -176,24 +176,6 @@ class ChildExited(Event):
 
 
 @dataclass(frozen=True)
-class ChildUnloaded(Event):
-    """A worker has dropped its models and its cache, and still holds this memory."""
-
-    child: int
-    gpu_bytes: int = 0  # Without its CUDA context.
-    ram_bytes: int = 0  # Beyond that of a new child.
-
-
-@dataclass(frozen=True)
-class GuestUnloaded(Event):
-    """The same for a guest, which is now on standby."""
-
-    gpu: str
-    gpu_bytes: int = 0
-    ram_bytes: int = 0
-
-
-@dataclass(frozen=True)
 class GuestRefused(Event):
     """A guest cannot start, or has other code than this PC."""
 
@@ -366,11 +348,6 @@ class TurnPlaced(Event):
     job: Job | None = None
     gpu: str = ""  # The only GPU that its split model may use.
     is_delegated: bool = False
-
-
-@dataclass(frozen=True)
-class GPUsAwaited(Event):
-    """Asks whether the workers have released the GPUs that the prompt's agents use. The reply is a Decision."""
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,7 @@ from .queued import Running
 from .retries import recovery
 from .state import State
 from .timing import route_learning
-from .workers import checks, child_events, lifetimes, ownership, planning
+from .workers import checks, child_events, lifetimes, planning
 
 HANDLERS: dict[type[events.Event], Callable[[State, Any], None]] = {
     events.SettingsRead: queue_events.configure,
@@ -36,8 +36,6 @@ HANDLERS: dict[type[events.Event], Callable[[State, Any], None]] = {
     events.ChildReady: child_events.note_ready,
     events.ChildStartFailed: child_events.note_failed_start,
     events.ChildExited: child_events.note_exit,
-    events.ChildUnloaded: ownership.confirm_release,
-    events.GuestUnloaded: ownership.confirm_guests_release,
     events.GuestRefused: child_events.refuse_guests,
     events.GuestVersionRead: checks.note_version,
     events.GuestClassesRead: checks.note_classes,
@@ -55,7 +53,6 @@ HANDLERS: dict[type[events.Event], Callable[[State, Any], None]] = {
     events.RouteAsked: route_events.choose,
     events.PromptBegan: turn_events.begin,
     events.PromptResumed: turn_events.resume,
-    events.GPUsAwaited: ownership.decide_wait,
     events.RAMNeeded: lifetimes.yield_sole_copy,
     events.Noted: turn_events.note,
 }

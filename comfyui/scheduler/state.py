@@ -237,7 +237,7 @@ class State:
 
     @property
     def may_need_child(self) -> bool:
-        serving_count = sum(child.has_process and self.pool.is_serving(child) for child in self.pool.children.values())
+        serving_count = sum(child.has_process for child in self.pool.children.values())
         return serving_count < len(self.household.others)
 
     def may_try(self, plan: Plan, gpu: str) -> bool:

@@ -61,7 +61,7 @@ def begin(state: State, event: events.PromptBegan) -> None:
     state.window = [other for other in state.window if other.prompt is not item.prompt]
     route_events.begin(state, state.running, event.route)
     checks.cancel_unwanted(state)
-    ownership.begin_prompt(state, state.running)
+    ownership.update(state)
     state.outbox.tick_soon()
 
 
@@ -91,7 +91,7 @@ def restart(state: State, running: Running, event: events.PromptRestarted) -> No
     state.notes.report(Reason.RESTARTED_ELSEWHERE(place=name_place(event.route.place)))
     route_events.remember(state, state.running)
     checks.cancel_unwanted(state)
-    ownership.begin_prompt(state, state.running)
+    ownership.update(state)
     state.outbox.tick_soon()
 
 

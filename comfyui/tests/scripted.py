@@ -74,9 +74,6 @@ class Script(unittest.TestCase):
         self.facts = {}  # The fields of each Tick.
         self.child_status = events.ChildStatus()
         self.refusals = []  # The fields of the JobNotPrepared of each of the next jobs.
-        self.kept_memory = {}  # The fields of each ChildUnloaded, or None if no child answers.
-        self.unloading = set()  # The ids of the children that answer at the first tick after their jobs.
-        self.releasing = set()  # The same for the guests, by their GPUs.
         self.actions = []  # All that the core has returned.
         self.scheduler = Scheduler()
         self.state = self.scheduler.state
@@ -105,10 +102,6 @@ class Script(unittest.TestCase):
             self.post(self.prepare(action))
         elif isinstance(action, actions.SendJob) and action.job.is_built_in and self.PASSES_READINESS:
             self.post(events.JobEnded(action.job.id))
-        elif isinstance(action, actions.UnloadChild):
-            self.unloading.add(action.child)
-        elif isinstance(action, actions.ReleaseGuest):
-            self.releasing.add(action.gpu)
         elif isinstance(action, actions.ReadEstimates) and self.estimates is not None:
             self.post(events.EstimatesRead(action.subject, self.estimates))
 
@@ -145,7 +138,6 @@ class Script(unittest.TestCase):
         """Plans as often as the core asks for that. Returns the seconds until its next regular tick."""
         for _ in range(10):
             first = len(self.actions)
-            self.confirm_unloads()
             self.post(events.SettingsRead(self.settings))
             self.read_queue()
             self.read_cluster()
@@ -249,16 +241,6 @@ class Script(unittest.TestCase):
         for child in [child for child in self.state.pool.children.values() if not child.is_ready]:
             self.post(events.ChildReady(child.id))
         self.tick()
-
-    def confirm_unloads(self):
-        for child in self.state.pool.list_idle():
-            if child.id in self.unloading and self.kept_memory is not None:
-                self.unloading.remove(child.id)
-                self.post(events.ChildUnloaded(child.id, **self.kept_memory))
-        for gpu in self.releasing - {child.gpu for child in self.state.pool.children.values() if child.job}:
-            if self.kept_memory is not None:
-                self.releasing.remove(gpu)
-                self.post(events.GuestUnloaded(gpu, **self.kept_memory))
 
     def end_job(self, failure=None, failed_node="sampler"):
         self.report(events.JobEnded(self.job.id, failure, failed_node))

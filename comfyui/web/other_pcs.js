@@ -274,7 +274,7 @@ app.registerExtension({
       defaultValue: false,
       sortOrder: 2,
       tooltip:
-        "The route Automatic may let unequal GPUs compute each step of a video together, once a step has matched ComfyUI's. Details of the video then depend on each GPU's share.",
+        "The route Automatic may let unequal GPUs compute each step of a video together. Details of the video then depend on each GPU's share.",
     },
     {
       id: PREPARE_NEXT,

@@ -49,9 +49,7 @@ export class GPUPC extends PC {
       DISTORCH_KEEP_AWAKE: "false",
       DISTORCH_TEST_RATES: "fixed",
     };
-    for (const pack of ["narrow_models.py", "divided_videos.py"]) {
-      cpSync(join(scripts, pack), join(this.comfyUI, "custom_nodes", pack));
-    }
+    cpSync(join(scripts, "narrow_models.py"), join(this.comfyUI, "custom_nodes/narrow_models.py"));
   }
 
   /** Changes settings of pc.py, such as "held_mib=9000". */

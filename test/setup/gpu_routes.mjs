@@ -74,34 +74,6 @@ export async function routes(household) {
   return `together and on attic, images differ from ComfyUI's by ${levels.join(", ")} levels; picked ones return`;
 }
 
-/** Has Automatic divide the steps of the WAN template, and compares that video with ComfyUI's own. */
-export async function video(household) {
-  const { den } = household;
-  await household.warmUp("wan");
-  const [first, second] = household.makePrompts("wan", 2, steps);
-  for (const { inputs } of [first, second].flatMap(Object.values)) if (inputs.length) inputs.length -= 4; // a new forecast
-  const logLength = den.readLog().length;
-  den.call("/divided-videos", { is_on: true });
-  den.call("/settings", { "distorch.shareSingleImages": true });
-  let otherSeed;
-  let shared;
-  try {
-    otherSeed = await withRoute(household, "here", () => expectRoute(household, first, "here"));
-    shared = await expectRoute(household, second, "together");
-    const [{ distorch }] = Object.values(den.call("/history?max_items=1"));
-    const [{ engine, gpus }] = Object.values(distorch.samplers);
-    assert.deepEqual([engine, gpus.length], ["video", 2]);
-  } finally {
-    den.call("/divided-videos", { is_on: false });
-    household.keepSingleImagesHere();
-  }
-  const log = den.readLog().slice(logLength);
-  const [check] = log.match(/differs from ComfyUI's by .*, and rounding explains .*/) ?? [];
-  assert.ok(check, "the group has not repeated a step");
-  const own = await withRoute(household, "here", () => expectRoute(household, second, "here"));
-  return `a step ${check}; the video differs by ${measureRounding(own, shared, otherSeed).toFixed(2)} levels`;
-}
-
 /** Fills den's GPU, so that ComfyUI's own model runs out of memory in the middle of a prompt. */
 export async function outOfMemory(household) {
   const { den } = household;

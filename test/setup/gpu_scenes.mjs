@@ -9,7 +9,7 @@ import { checkReport, checkServedPixels, checkWarmQueue, countServed, listTroubl
 import { declined, guest } from "./gpu_direct.mjs";
 import { poll } from "./gpu_pc.mjs";
 import { readmeOnePC, readmeTwoPCs } from "./gpu_readme.mjs";
-import { outOfMemory, remoteFile, routes, video } from "./gpu_routes.mjs";
+import { outOfMemory, remoteFile, routes } from "./gpu_routes.mjs";
 import { onePC } from "./gpu_single_pc.mjs";
 
 const shortSteps = 8; // Scenes with faults shorten the SDXL template to this many steps.
@@ -239,7 +239,6 @@ export const scenes = {
   "kernel-error": kernelError,
   "lost-pc": lostPC,
   routes,
-  video,
   "out-of-memory": outOfMemory,
   "remote-file": remoteFile,
   "child-crash": childCrash,

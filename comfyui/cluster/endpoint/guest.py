@@ -111,13 +111,9 @@ class _Writer(io.RawIOBase):
         return len(view)
 
 
-def open_stream(client: Client, node: str, device: str, is_standby: bool = False) -> Stream:
-    """Starts a guest on a node's device, such as cuda:0. It raises ClusterError.
-
-    A child on standby leaves the node's models there. They must have left before the second frame is sent.
-    """
-    subject = "standby-child" if is_standby else "child"
-    route = f"{_build_route(node, subject)}?device={urllib.parse.quote(device, safe='')}"
+def open_stream(client: Client, node: str, device: str) -> Stream:
+    """Starts a guest on a node's device, such as cuda:0. It raises ClusterError."""
+    route = f"{_build_route(node, 'child')}?device={urllib.parse.quote(device, safe='')}"
     return Stream(client.upgrade(route, PROTOCOL, OPEN_SECONDS))
 
 

@@ -57,7 +57,6 @@ QUESTIONS = (
     events.MemoryExhausted,
     events.TurnReached,
     events.GPUChosen,
-    events.GPUsAwaited,
     events.AnswerMissing,
 )
 ROUTE_SECONDS = 0.05  # The core is asked for a route this often, unless an event comes first.

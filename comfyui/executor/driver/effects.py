@@ -8,7 +8,6 @@ from __future__ import annotations
 import functools
 import logging
 import threading
-import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -36,7 +35,6 @@ from .task_thread import TaskThread
 log = logging.getLogger("distorch")
 
 FREE_SECONDS = 10.0
-POLL_SECONDS = 0.02  # The core is asked this often while a worker releases its models.
 
 
 class Effects:
@@ -57,7 +55,7 @@ class Effects:
         self.replaced_code = ReplacedCode()  # For the references. Only ComfyUI's execution thread uses it.
         self.budget = memory.Budget()
         self.children = Children(post, self.jobs, self.budget, checks)
-        self.guests = Guests(post, self.children, read_gpus, checks.proofs)
+        self.guests = Guests(post, self.children, checks.proofs)
         self.preparer = Preparer(checks, read_gpus)
         self._post = post
         self._find_catalog = find_catalog
@@ -89,10 +87,7 @@ class Effects:
             self._actions.submit(self._gpus_freed.set)
 
     def await_freed_gpus(self) -> None:
-        """Waits until the workers have released the running prompt's GPUs, or have ended if they had to."""
-        while any(getattr(reply, "choice", None) is actions.Choice.WAIT for reply in self._post(events.GPUsAwaited())):
-            with self.budget.execution_thread.waiting():  # A cancelled job may still wait for noise.
-                time.sleep(POLL_SECONDS)
+        """Waits until the children on the running prompt's GPUs have ended. An agent ends its guest itself."""
         self._gpus_freed.wait(EXIT_SECONDS)
 
     def read_statuses(self) -> dict[int, events.ChildStatus]:
@@ -118,14 +113,10 @@ class Effects:
         elif isinstance(action, actions.StopChild):
             log.debug("distorch: child %d ends: %s", action.child, action.reason)
             self.children.stop(action)
-        elif isinstance(action, actions.StartStandbyGuest):
-            self.guests.start_standby(action.gpu, action.device)
         elif isinstance(action, actions.CloseGuest):
             self.guests.close(action.gpu)
         elif isinstance(action, actions.UnloadGuest):
             self.guests.unload(action.gpu)
-        elif isinstance(action, actions.ReleaseGuest):
-            self.guests.release(action.gpu)
         elif isinstance(action, actions.UnloadChild):
             if child := self.children.find(action.child):
                 child.send({"type": "unload"})

@@ -20,7 +20,6 @@ from ...scheduler.retries.backoffs import QUICK_RETRY
 from ...scheduler.state import WINDOW, State
 from ...scheduler.view.activities import Copy
 from ...scheduler.workers import planning
-from ...scheduler.workers.worker import Stage
 from ...workers import settings
 from ...workers.hardware import memory, survey
 from ...workers.job_data import readiness_job, weight_copies
@@ -115,8 +114,7 @@ class Poller:
     def _read_cluster(self) -> Household:
         dispatcher = self._dispatcher
         if dispatcher.query(lambda state: state.needs_cluster):
-            awaits_gpu = dispatcher.query(lambda state: bool(state.pool.list_workers(Stage.HANDOVER)))
-            self.survey.read_nodes(dispatcher.clock(), is_urgent=awaits_gpu)
+            self.survey.read_nodes(dispatcher.clock())
         self._update_gpus()  # A prompt may have claimed a GPU during the requests.
         household = Household(self.survey.gpus, dispatcher.checks.list_excluded(self.survey.gpus), self.survey.nodes)
         dispatcher.post(events.ClusterRead(household))

@@ -18,7 +18,7 @@ from ..workers import jobs, planning
 from .backoffs import Attempt, Scope
 
 REASON = Reason.INTERNAL_ERROR()
-DECIDED = (events.TurnReached, events.GPUChosen, events.GPUsAwaited, events.AnswerMissing, events.RowsMissing)
+DECIDED = (events.TurnReached, events.GPUChosen, events.AnswerMissing, events.RowsMissing)
 
 
 def recover(state: State, event: events.Event) -> None:

@@ -6,7 +6,7 @@
 Work is overdue when it has been silent for twice the forecast time to its next report. It has stalled when a grace
 period has passed too, which grows with the cost of giving up. ComfyUI then computes the prompt if it can.
 A stall alone ends no child, because a long step or a compilation looks the same. A child is ended if it is also
-inactive, if its next message exceeds a fixed limit, or if it does not release its GPU for the agent.
+inactive, or if its next message exceeds a fixed limit.
 """
 
 from __future__ import annotations
@@ -24,13 +24,11 @@ from ..timing.forecast import HERE
 from ..timing.pace import Change, Pace
 from ..workers.job import Job, Purpose
 from ..workers.pool import Awaited, Child, GuestStart, Silence
-from ..workers.worker import Worker
 
 UNTIMED_SECONDS = 600.0  # A fixed GPU gets this much more time for a phase that it has never been timed in.
 INACTIVE_SECONDS = 60.0  # An overdue child hangs if it has used no CPU time, or sent no heartbeat, for so long.
 MIN_CPU_SECONDS = 0.1  # A child counts as inactive until it has used this much further CPU time.
 MAX_READING_SECONDS = 30.0  # A longer time between two readings of a child's status may be a sleep of this PC.
-RELEASE_SECONDS = 10.0  # A worker has this long to free its GPU.
 GUEST_START_SECONDS = 600.0  # A guest has this long to start ComfyUI and import all its packs.
 LIMITS = {  # The seconds within which a child must send a message.
     Awaited.READINESS: 300.0,
@@ -134,10 +132,7 @@ def list_stalled_gpus(state: State) -> list[str]:
 
 
 def _list_stalled_starts(state: State) -> list[str]:
-    """A start has no forecast, so only a lack of CPU time counts.
-
-    No prompt waits for a child on standby, because the agent computes on its GPU.
-    """
+    """A start has no forecast, so only a lack of CPU time counts."""
     pool = state.pool
     starting = (child for child in pool.children.values() if not child.is_ready and child.gpu in pool.direct_gpus)
     return [child.gpu for child in starting if child.silence and _has_start_stalled(child.silence)]
@@ -220,15 +215,3 @@ def _may_be_in_long_step(state: State, job: Job) -> bool:
     has_compilers = not job.is_guest or (gpu := state.household.find(job.gpu)) is not None and gpu.allows_all_nodes
     may_compile = has_compilers and not state.forecast.is_phase_timed(job.plan, job.gpu, job.pace)
     return may_compile or not has_stalled(state, job, Grace.FIXED)
-
-
-def is_release_late(state: State, worker: Worker, is_awaited: bool) -> bool:
-    """Returns whether a child that releases its models must be ended instead. is_awaited means by the running prompt.
-
-    Otherwise, a cancelled job may first finish its step or its load, within the usual limits.
-    """
-    child = state.pool.find_own(worker.gpu) if worker.is_guest else state.pool.find_direct(worker.gpu)
-    if child is None or (job := child.job) is None:
-        return state.now - max(worker.since, child.idle_since if child else 0.0) > RELEASE_SECONDS
-    next_report = job.pace.last_report + state.forecast.report_seconds(job.plan, job.gpu, job.pace)
-    return is_awaited and max(state.now, next_report) - worker.since > RELEASE_SECONDS

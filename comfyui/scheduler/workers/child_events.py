@@ -60,7 +60,7 @@ def refuse_guests(state: State, event: events.GuestRefused) -> None:
 
 
 def note_closed_guest(state: State, event: events.GuestClosed) -> None:
-    state.pool.note_closed_guest(state.now, state.pool.find_worker(event.gpu))
+    state.pool.note_closed_guest(state.pool.find_worker(event.gpu))
     if child := state.pool.find_own(event.gpu):
         child.loaded = Loaded()
 

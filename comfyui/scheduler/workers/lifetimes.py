@@ -5,13 +5,11 @@
 
 from __future__ import annotations
 
-from ...prompts.plan import Mode
 from .. import events, options
 from ..placement import schedule
 from ..retries import failures
 from ..state import State
 from . import checks, jobs
-from .worker import Stage, Trigger
 
 MIN_IDLE_SECONDS = 600.0  # A child stays this long after its last job, even if no further one is expected.
 AGENT_IDLE_SECONDS = 600.0  # This is the default of coordinator.idle_model_timeout.
@@ -27,13 +25,9 @@ def note_presence(state: State, event: events.UserPresent) -> None:
 
 def stop_idle(state: State, tick: events.Tick) -> None:
     """Ends the unused children. A GPU that loses its models in the user's absence loads them again afterwards."""
-    for worker in state.pool.list_workers(Stage.STANDBY) if state.is_user_away else ():
-        state.pool.end_direct(state.now, worker, AWAY)
-        worker.apply(state.now, Trigger.EXPECT_QUEUE)
     awaited = state.running.list_awaited_gpus() if state.running else set()
     for child in state.pool.list_idle():
-        last_use = child.idle_since if state.pool.is_serving(child) else max(child.idle_since, state.last_prompt_end)
-        if state.now - last_use <= MIN_IDLE_SECONDS or child.gpu in awaited:
+        if state.now - child.idle_since <= MIN_IDLE_SECONDS or child.gpu in awaited:
             continue
         if not child.is_for_guest and tick.is_ram_low:
             state.pool.stop(state.now, child, "it is idle, and this PC is short of RAM")
@@ -107,17 +101,6 @@ def list_fastest_first(state: State) -> dict[str, float]:
     plan = state.latest.plan
     gpus = (gpu for gpu in state.household.others if state.may_serve(state.latest, gpu))
     return dict(sorted(((gpu, state.forecast.slowdown(plan, gpu)) for gpu in gpus), key=lambda pair: pair[1]))
-
-
-def yield_standby(state: State, tick: events.Tick) -> bool:
-    """Ends a child on standby if one with work lacks the RAM. Returns whether it has. A shared image needs no child."""
-    is_shared = state.latest is not None and state.latest.plan.mode is Mode.SHARED
-    local = [worker for worker in state.pool.list_workers(Stage.STANDBY) if not worker.is_guest]
-    if not tick.ram_shortage or is_shared or not local:
-        return False
-    state.pool.end_direct(state.now, local[0], "a child with work needs its RAM")
-    state.outbox.tick_soon()
-    return True
 
 
 def yield_to_faster_gpu(state: State, tick: events.Tick) -> None:

@@ -19,7 +19,6 @@ from ..state import State
 from ..timing.pace import Loaded
 from . import checks, child_events, lifetimes, ownership, preloads
 from .pool import Child
-from .worker import Stage
 
 # These are the times between two ticks without an event.
 BUSY_SECONDS = 0.25
@@ -38,7 +37,7 @@ def plan(state: State, tick: events.Tick) -> None:
             child_events.apply_loss(state, state.pool.kill_hanging(state.now, child))
     stalls.measure_guest_starts(state, tick.starting_guests)
     for gpu in stalls.list_late_guests(state):
-        child_events.apply_loss(state, state.pool.kill_starting_guest(state.now, state.pool.find_worker(gpu)))
+        child_events.apply_loss(state, state.pool.kill_starting_guest(state.pool.find_worker(gpu)))
     stalls.stop_stalled_split_model(state)
     checks.cancel_unwanted(state)
     checks.note_unchecked(state, tick.unchecked)
@@ -148,7 +147,6 @@ def _resize_pool(state: State, tick: events.Tick) -> None:
             child_events.apply_loss(state, loss)
     lifetimes.yield_ram(state, tick)
     direct_gpus = _list_wanted_direct(state, wanted)
-    ownership.hand_over(state, direct_gpus)
     _add_guests_children(state, wanted > len(direct_gpus))
     if waiting := _find_child_due_for_process(state, tick):
         _start_late_process(state, tick, waiting)
@@ -163,15 +161,10 @@ def _resize_pool(state: State, tick: events.Tick) -> None:
 def _grow(state: State, tick: events.Tick, gpu: GPU | None) -> None:
     """gpu is the most urgent one of the GPUs that need a worker."""
     state.shortage = tick.ram_shortage if gpu else ""
-    if state.shortage and lifetimes.yield_standby(state, tick):
-        state.shortage = ""
-    elif state.shortage:
+    if state.shortage:
         lifetimes.yield_to_faster_gpu(state, tick)
-    elif state.pool.may_start():
-        if gpu is not None:
-            _start_direct_child(state, gpu)
-        else:
-            _start_standby(state, tick)
+    elif gpu is not None and state.pool.may_start():
+        _start_direct_child(state, gpu)
 
 
 def _add_guests_children(state: State, are_all_wanted: bool) -> None:
@@ -200,9 +193,7 @@ def _find_child_due_for_process(state: State, tick: events.Tick) -> Child | None
 def _start_late_process(state: State, tick: events.Tick, child: Child) -> None:
     """Refuses the child's job if no process can start."""
     state.shortage = tick.ram_shortage
-    if state.shortage and lifetimes.yield_standby(state, tick):
-        state.shortage = ""
-    elif not state.shortage and state.pool.may_start():
+    if not state.shortage and state.pool.may_start():
         state.pool.start_process(state.now, child, f"a job for {child.gpu} has nodes that run on this PC")
     elif child.job is not None:
         child_events.refuse_job(state, events.JobNotPrepared(child.job.id, state.shortage or Reason.CHILD_FAILS()))
@@ -221,19 +212,3 @@ def _start_direct_child(state: State, gpu: GPU) -> None:
     if gpu.holds_agents_model:  # The child needs free memory to open the GPU.
         state.outbox.add(FreeGPU(gpu.name, ownership.TAKEN))
     state.pool.start(state.now, gpu, f"{gpu.name} can run ComfyUI's own models")
-
-
-def _start_standby(state: State, tick: events.Tick) -> None:
-    """Starts at most one child beside the agent's models. A single prompt must have ended."""
-    pool = state.pool
-    is_running_single = state.running is not None and state.running.is_single
-    if is_running_single or state.is_user_away or tick.ram_shortage or state.has_yielded_ram or not tick.has_cache:
-        return
-    due = (gpu for gpu in state.household.usable if pool.find_worker(gpu.name).stage is Stage.DUE and not gpu.is_full)
-    if (gpu := next(due, None)) is None:
-        return
-    if gpu.accepts_guests:
-        pool.start_standby_guest(state.now, gpu)
-    else:
-        pool.start(state.now, gpu, f"a queue could use {gpu.name} next")
-    state.outbox.tick_soon()

@@ -10,18 +10,7 @@ import enum
 import itertools
 from typing import NamedTuple
 
-from ..actions import (
-    CancelJob,
-    CloseGuest,
-    Outbox,
-    SendJob,
-    StartChild,
-    StartStandbyGuest,
-    StopChild,
-    Topic,
-    UnloadChild,
-    UnloadGuest,
-)
+from ..actions import CancelJob, CloseGuest, Outbox, SendJob, StartChild, StopChild, Topic, UnloadChild, UnloadGuest
 from ..events import ChildStatus
 from ..gpus import GPU
 from ..reasons import Reason
@@ -130,9 +119,6 @@ class Pool:
     def find_worker(self, gpu: str) -> Worker:
         return self.workers.get(gpu) or Worker(gpu)
 
-    def list_workers(self, *stages: Stage) -> list[Worker]:
-        return [worker for worker in self.workers.values() if worker.stage in stages]
-
     @property
     def direct_gpus(self) -> frozenset[str]:
         """The GPUs whose owner is a worker, even before it starts."""
@@ -157,10 +143,6 @@ class Pool:
     def list_direct(self) -> list[Child]:
         return [child for child in self.children.values() if not child.is_for_guest]
 
-    def is_serving(self, child: Child) -> bool:
-        """Returns False for a child that gets no job, because the agent has its GPU or has yet to leave it."""
-        return child.is_for_guest or self.workers[child.gpu].stage is Stage.DIRECT
-
     def count_loaded_direct(self) -> int:
         """Returns how many children hold models, or are about to."""
         return sum(child.job is not None or bool(child.loaded.files) for child in self.list_direct())
@@ -175,14 +157,13 @@ class Pool:
 
     @property
     def is_busy(self) -> bool:
-        is_changing_owner = bool(self.list_workers(Stage.RELEASING, Stage.HANDOVER))
-        return is_changing_owner or not all(child.is_idle for child in self.children.values())
+        return not all(child.is_idle for child in self.children.values())
 
     def find_own(self, gpu: str) -> Child | None:
-        return next((child for child in self.children.values() if child.gpu == gpu and self.is_serving(child)), None)
+        return next((child for child in self.children.values() if child.gpu == gpu), None)
 
     def find_direct(self, gpu: str) -> Child | None:
-        """Returns the child of a GPU in ComfyUI's PC, in any stage."""
+        """Returns the child of a GPU in ComfyUI's PC."""
         return next((child for child in self.list_direct() if child.gpu == gpu), None)
 
     def find_loaded(self, gpu: str, epoch: int) -> Loaded:
@@ -212,10 +193,9 @@ class Pool:
     def kill_hanging(self, now: float, child: Child) -> Loss:
         return self._lose(now, child, Reason.CHILD_SILENT(), (), has_crashed=False)
 
-    def kill_starting_guest(self, now: float, worker: Worker) -> Loss:
-        """A guest on standby does not count as a failure, like a local child in fail_start."""
+    def kill_starting_guest(self, worker: Worker) -> Loss:
         self._outbox.add(CloseGuest(worker.gpu))
-        self.note_closed_guest(now, worker)
+        self.note_closed_guest(worker)
         failure = Failure(failures.PROCESS, Reason.CHILD_HANGS_AT_START(), Reason.CHILD_SILENT())
         return Loss(direct_gpu=worker.gpu, failure=failure) if worker.owns_gpu else Loss()
 
@@ -227,8 +207,7 @@ class Pool:
 
     def start(self, now: float, gpu: GPU, reason: str) -> None:
         """Starts a child."""
-        worker = self.workers[gpu.name]
-        worker.apply(now, Trigger.TAKE if worker.owns_gpu else Trigger.START_STANDBY)
+        self.workers[gpu.name].apply(Trigger.TAKE)
         self.start_process(now, self._add(now, gpu.name, is_for_guest=False), reason, gpu)
 
     def add_for_guest(self, now: float, gpu: str) -> None:
@@ -249,10 +228,6 @@ class Pool:
         lowers_integrity = not self._backoffs.is_suspended(_identify_low_integrity(child))
         self._outbox.add(StartChild(child.id, lowers_integrity, reason, gpu))
 
-    def start_standby_guest(self, now: float, gpu: GPU) -> None:
-        self.workers[gpu.name].apply(now, Trigger.START_STANDBY)
-        self._outbox.add(StartStandbyGuest(gpu.name, gpu.device))
-
     def stop(self, now: float, child: Child, reason: str) -> None:
         self._remove(now, child, reason)
 
@@ -260,14 +235,14 @@ class Pool:
         """Ends a worker's child or guest, if it has one."""
         if child := self.find_direct(worker.gpu):
             self._remove(now, child, reason)
-        elif worker.is_guest and (worker.has_child or worker.owns_gpu):  # A GuestClosed may be about an earlier guest.
+        elif worker.is_guest and worker.owns_gpu:  # A GuestClosed may be about an earlier guest.
             self._outbox.add(CloseGuest(worker.gpu))
-            self.note_closed_guest(now, worker)
+            self.note_closed_guest(worker)
 
-    def note_closed_guest(self, now: float, worker: Worker) -> None:
+    def note_closed_guest(self, worker: Worker) -> None:
         self.guest_starts.pop(worker.gpu, None)
         if worker.is_guest and worker.has_child:
-            worker.apply(now, Trigger.END)
+            worker.apply(Trigger.END)
 
     def note_import(self, now: float, child: Child, pack: str) -> None:
         child.importing = pack
@@ -288,10 +263,7 @@ class Pool:
 
     def fail_start(self, now: float, child: Child, failure: Failure, has_crashed: bool = False) -> Loss:
         """A child's failure counts only against its own GPU."""
-        was_serving = self.is_serving(child)
         failed_job = self._remove(now, child, failure.summary)
-        if not was_serving:  # The agent's models may have filled its GPU.
-            return Loss()
         self.has_started = False
         if failure.stage == failures.GPU or has_crashed:
             self._backoffs.count(_identify_low_integrity(child), failure)
@@ -310,8 +282,8 @@ class Pool:
     def send(self, now: float, child: Child, job: Job) -> None:
         child.silence = Silence(Awaited.ACCEPTANCE, now)
         child.has_had_job = True
-        if job.is_guest and self.workers[job.gpu].stage is not Stage.DIRECT:  # The job's driver starts the guest.
-            self.workers[job.gpu].apply(now, Trigger.TAKE)
+        if job.is_guest and self.workers[job.gpu].stage is Stage.VACANT:  # The job's driver starts the guest.
+            self.workers[job.gpu].apply(Trigger.TAKE)
         child.has_seen_prompt |= not job.is_built_in
         self._outbox.add(SendJob(job, child.id, self.count_loaded_direct()))
 
@@ -370,7 +342,7 @@ class Pool:
         del self.children[child.id]
         self._outbox.add(StopChild(child.id, reason, not child.is_for_guest))
         if not child.is_for_guest:
-            self.workers[child.gpu].apply(now, Trigger.END)
+            self.workers[child.gpu].apply(Trigger.END)
         if child.gpu in self.guest_gpus and not child.is_ready:  # Only its process has failed, which few jobs need.
             successor = self._add(now, child.gpu, is_for_guest=True)
             successor.loaded = child.loaded

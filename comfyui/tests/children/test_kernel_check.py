@@ -199,7 +199,7 @@ class Moments(unittest.TestCase):
         return [report["id"] for report in reports]
 
     def test_one_check_precedes_the_first_job_and_one_follows_the_last(self):
-        for following, expected in ((["job"], [7]), (["", ""], [7, 7]), (["standby", ""], [7, 7])):
+        for following, expected in ((["job"], [7]), (["", ""], [7, 7]), (["unload", ""], [7, 7])):
             self.assertEqual(self.list_reports(following), expected, following)
 
     def test_no_job_waits_after_a_pass_with_the_same_code(self):

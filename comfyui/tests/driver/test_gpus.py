@@ -30,9 +30,7 @@ from comfyui.gain import queues
 from comfyui.scheduler import events
 from comfyui.scheduler.gpus import Household, Identity
 from comfyui.scheduler.scheduler import Scheduler
-from comfyui.scheduler.state import State
 from comfyui.scheduler.view import overview
-from comfyui.scheduler.workers.worker import Trigger, Worker
 from comfyui.sidebar import sidebar
 from comfyui.split_model.forwards import outcome
 from comfyui.workers import settings
@@ -600,22 +598,6 @@ class Claims(Case):
         self.assertTrue(self.dispatcher._may_have_job(["den/cuda:0"]))
         self.dispatcher.poller._read_cluster()
         self.assertFalse(self.dispatcher._may_have_job(["den/cuda:0"]))
-
-    def test_each_plan_reads_the_gpus_while_a_child_on_standby_waits_for_one(self):
-        self.enterContext(mock.patch("comfyui.scheduler.workers.ownership.update"))
-        worker = Worker("den/cuda:0")
-        for trigger in (Trigger.EXPECT_QUEUE, Trigger.START_STANDBY, Trigger.CLAIM):
-            worker.apply(0.0, trigger)
-        self.dispatcher.query(lambda state: state.pool.workers.update({worker.gpu: worker}))
-        self.enterContext(mock.patch.object(State, "needs_cluster", True))
-        self.dispatcher.clock = lambda: 0.0
-        self.dispatcher.poller._read_cluster()
-        with mock.patch.object(gpus, "read_nodes", wraps=gpus.read_nodes) as read_nodes:
-            self.dispatcher.poller._read_cluster()
-            self.assertEqual(read_nodes.call_count, 0)
-            worker.apply(0.0, Trigger.NEED_CHILD)
-            self.dispatcher.poller._read_cluster()
-            self.assertEqual(read_nodes.call_count, 1)
 
     def test_an_ordinary_prompt_sends_nothing(self):
         self.client.get = mock.Mock()

@@ -48,14 +48,13 @@ class LowRAM(unittest.TestCase):
 
     def setUp(self):
         self.posted = []
-        self.guests = guests.Guests(self.posted.append, mock.Mock(), list, mock.Mock())
+        self.guests = guests.Guests(self.posted.append, mock.Mock(), mock.Mock())
         self.job_run = guests._Run(mock.Mock(job=mock.Mock(id=1, gpu="attic", device="cuda:0")), mock.Mock(), {}, {})
 
-    def end_guest(self, is_on_standby=False):
+    def end_guest(self):
         frame = (True, {"type": "closed", "code": "low_ram"}, b"")
         with mock.patch.object(guest_link, "threading"), mock.patch.object(guest_link, "_make_hello"):
             link = guest_link.Link(mock.Mock(), mock.Mock(), lambda closed: self.guests._note_close("attic", closed))
-        link.is_on_standby = is_on_standby
         self.guests._links["attic"] = self.job_run.link = link
         with mock.patch.object(guest_link.channel, "receive_frame", return_value=frame):
             link._read()
@@ -76,10 +75,9 @@ class LowRAM(unittest.TestCase):
         self.end_guest()
         self.assertEqual(self.posted, [events.JobEnded(1, guest_link.LOW_RAM), events.GuestClosed("attic")])
 
-    def test_the_end_of_an_idle_guest_counts_unless_it_was_on_standby(self):
-        self.end_guest(is_on_standby=True)
+    def test_the_end_of_an_idle_guest_suspends_all_direct_jobs(self):
         self.end_guest()
-        self.assertEqual(self.posted, [events.GuestClosed("attic"), self.REFUSED, events.GuestClosed("attic")])
+        self.assertEqual(self.posted, [self.REFUSED, events.GuestClosed("attic")])
 
 
 class Copies(unittest.TestCase):
@@ -94,5 +92,5 @@ class Copies(unittest.TestCase):
             mock.patch.object(guests.guest_routes, "provide_files", return_value=mock.Mock(is_ready=False)),
             self.assertRaises(guests._Ended) as raised,
         ):
-            guests.Guests(mock.Mock(), mock.Mock(), list, mock.Mock())._provide_files(run, link, {}, ["a.safetensors"])
+            guests.Guests(mock.Mock(), mock.Mock(), mock.Mock())._provide_files(run, link, {}, ["a.safetensors"])
         self.assertIn("too old", raised.exception.failure.text)

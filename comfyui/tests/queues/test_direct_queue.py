@@ -6,7 +6,7 @@
 import os
 
 import script
-from rig import NEW_SETUP, SECOND_GPU, SWITCH_ON, previews
+from rig import SECOND_GPU, SWITCH_ON, previews
 from rig.scene import SharedRig
 from rig.workflows import LORA, MODEL, STEPS, find_seed, make_prompt, make_sampler, node
 
@@ -312,43 +312,23 @@ class DirectQueue(SharedRig):
         self.assertEqual(self.comfyui.wait_for_result(prompt_id).local_steps, STEPS)
         self.assertIn("note.txt, which has changed", self.rig.read_status()["note"])
 
-    def load_in_child(self, prompt):
-        """Returns the id of the child's process."""
-        self.rig.write_settings(NEW_SETUP)
+    def test_a_child_ends_for_all_together_and_a_new_one_serves(self):
+        def list_loading_pids():
+            return [event["pid"] for event in self.comfyui.read_child_events() if event["kind"] == "load"]
+
+        self.assert_from_second_gpu(self.run_chosen(make_prompt()))
+        pid = list_loading_pids()[-1]
+        self.rig.write_settings({**SWITCH_ON, "distorch.route": "together"})
         self.addCleanup(self.rig.write_settings, SWITCH_ON)
-        self.comfyui.request("/probe/share-single-images", {"is_on": False})
-        self.assert_from_second_gpu(self.run_chosen(prompt))
-        self.rig.settle()
-        (pid,) = {event["pid"] for event in self.comfyui.read_child_events() if event["kind"] == "load"}
-        return pid
-
-    def share_image(self):
-        self.comfyui.request("/probe/share-single-images", {"is_on": True})
         shared = self.comfyui.run(make_prompt())
-        self.comfyui.request("/probe/share-single-images", {"is_on": False})
         self.assertEqual((shared.local_steps, shared.cluster_steps), (0, STEPS), self.comfyui.read_log())
-        self.assertEqual(self.rig.settle()["stages"], {SECOND_GPU: "STANDBY"})
-
-    def test_a_child_that_keeps_a_model_is_replaced_for_a_shared_image(self):
-        patch = node("KeepsModel", model=["model", 0])
-        pid = self.load_in_child(make_prompt(patch=patch, sampler=make_sampler(model=["patch", 0])))
-        self.share_image()
-        self.assertNotIn(pid, {event["pid"] for event in self.comfyui.read_child_events()})
-
-    def test_a_child_releases_its_models_for_a_shared_image_and_serves_again(self):
-        pid = self.load_in_child(make_prompt())
-
-        def list_events():
-            return [event for event in self.comfyui.read_child_events() if event["pid"] == pid]
-
-        start = len(list_events())
-        self.share_image()
-        self.assertEqual(list_events()[start:], [{"kind": "unloaded", "pid": pid, "gpu_bytes": 0}])
+        self.assertEqual(self.rig.settle()["stages"], {SECOND_GPU: "AGENT"})
+        self.rig.write_settings(SWITCH_ON)
         prompt = make_ancestral_prompt()
         served = self.comfyui.run(prompt, distorch_run_on=SECOND_GPU)
         self.assert_from_second_gpu(served)
         self.assert_like_fresh(prompt, served)
-        self.assertLessEqual({"load", "step"}, {event["kind"] for event in list_events()[start:]})
+        self.assertNotEqual(list_loading_pids()[-1], pid)
 
     def test_a_waiting_prompt_shows_its_jobs_previews(self):
         previews.assert_live(self, self.rig, make_prompt())

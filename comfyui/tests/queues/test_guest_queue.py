@@ -19,7 +19,7 @@ from unittest import mock
 
 import torch
 from PIL import Image
-from rig import NEW_SETUP, OTHER_PC, Rig
+from rig import OTHER_PC, SWITCH_ON, Rig
 from rig.scene import SharedRig, measure_error
 from rig.workflows import LORA, STEPS, make_prompt, make_sampler, node, write_file, write_lora
 
@@ -162,23 +162,14 @@ class GuestPrecision(GuestScene):
         self.assertLess(measure_error(result.values, self.rig.alone.run(prompt).values), MAX_ROUNDING)
 
 
-class GuestOnStandby(GuestScene):
-    def share_image(self):
-        self.comfyui.request("/probe/share-single-images", {"is_on": True})
-        self.assertEqual(self.comfyui.run(make_guest_prompt()).local_steps, 0)
-        self.comfyui.request("/probe/share-single-images", {"is_on": False})
-        self.assertEqual(self.rig.settle()["stages"], {OTHER_PC: "STANDBY"})
-
-    def test_the_guest_that_starts_after_a_shared_image_serves_the_next_queue(self):
-        self.rig.write_settings({})  # That ends the guest of the readiness job.
-        self.rig.plan(0.1)
-        self.rig.write_settings(NEW_SETUP)
-        before = self.count_guests()
-        self.share_image()
-        self.comfyui.wait_until("a guest has started", lambda: self.count_guests() > before)
-        self.share_image()
+class GuestAndAgent(GuestScene):
+    def test_a_guest_ends_for_all_together_and_a_new_one_serves_the_next_queue(self):
         self.assertTrue(self.serve(make_guest_prompt("a square")), self.read_engine())
-        self.share_image()  # Now the guest has models to release.
+        before = self.count_guests()
+        self.rig.write_settings({**SWITCH_ON, "distorch.route": "together"})
+        self.assertEqual(self.comfyui.run(make_guest_prompt()).local_steps, 0)
+        self.assertEqual(self.rig.settle()["stages"], {OTHER_PC: "AGENT"})
+        self.rig.write_settings(SWITCH_ON)
         self.assertTrue(self.serve(make_guest_prompt("a ring")), self.read_engine())
         self.assertEqual(self.count_guests(), before + 1)
 

@@ -48,7 +48,6 @@ class SecondGPU(Script):
     def post(self, event):
         returned = super().post(event)
         on_gpu = [child for child in self.state.pool.children.values() if child.gpu == NAME]
-        on_gpu = list(filter(self.state.pool.is_serving, on_gpu))
         self.assertLessEqual(len(on_gpu), 1, "a GPU has two owners")
         return returned
 
@@ -144,11 +143,6 @@ class Ownership(SecondGPU):
     def assert_freed(self):
         self.assertEqual([action.frees_gpu for action in self.list_actions(actions.StopChild)], [True])
 
-    def assert_released(self):
-        self.tick()
-        self.assertEqual((len(self.list_actions(actions.UnloadChild)), self.list_actions(actions.StopChild)), (1, []))
-        self.assertIs(self.state.pool.find_worker(NAME).stage, Stage.STANDBY)
-
     def test_a_workflow_that_the_child_refuses_gets_no_job_and_leaves_it_its_models(self):
         self.warm_up()
         self.enqueue(map(self.refused_prompt, (1, 2, 3)))
@@ -174,7 +168,7 @@ class Ownership(SecondGPU):
         self.warm_up()
         self.take_prompt(self.refused_prompt(1))
         self.post(events.TurnPlaced(None, NAME, is_delegated=True))
-        self.assert_released()
+        self.assert_freed()
 
     def test_a_prompt_that_the_agent_has_begun_keeps_its_gpu_although_a_direct_job_could_run_again(self):
         self.warm_up()
@@ -182,9 +176,7 @@ class Ownership(SecondGPU):
         self.post(events.GPUChosen(SECOND))
         self.post(events.CacheEmptied(has_replaced_files=True))  # It drops the job.
         self.post(events.TurnPlaced(None, NAME, is_delegated=True))
-        self.assertIs(self.ask(events.GPUsAwaited(), actions.Decision).choice, actions.Choice.WAIT)
-        self.end_job()
-        self.assert_released()
+        self.assert_freed()
 
     def test_a_prompt_with_distorchs_loaders_gets_the_gpu_before_it_runs(self):
         self.run_alone()
@@ -425,7 +417,7 @@ class RunOn(SecondGPU):
     def test_the_agent_repeats_the_images_that_it_has_made(self):
         self.warm_up()
         self.assertIs(self.choose(self.refused_prompt(1)), actions.Choice.COMPUTE)
-        self.assertIs(self.state.pool.find_worker(NAME).stage, Stage.STANDBY)
+        self.assertIs(self.state.pool.find_worker(NAME).stage, Stage.AGENT)
 
     def test_comfyui_computes_after_a_failed_job_and_the_next_prompt_gets_a_split_model(self):
         self.warm_up()

@@ -24,10 +24,10 @@ from comfyui.scheduler.placement.origins import Origin, StoredOrigins
 from comfyui.scheduler.placement.routes import Cause, Engine
 from comfyui.scheduler.queued import Held
 from comfyui.scheduler.retries.failures import Failure
-from comfyui.scheduler.timing import forecast, route_times
+from comfyui.scheduler.timing import route_times
 from comfyui.scheduler.timing.estimates import TOGETHER, Estimate, Estimates
 from comfyui.scheduler.timing.forecast import HERE
-from comfyui.scheduler.timing.times import Key, StoredTimes
+from comfyui.scheduler.timing.times import StoredTimes
 from comfyui.scheduler.view import route_view
 from comfyui.scheduler.workers.job import Purpose, Reference
 from comfyui.workers.planning import input_files
@@ -70,12 +70,6 @@ class Routes(Script):
         """Makes the estimates true."""
         self.estimates = estimate(here, attic, together)
         self.seconds = {HERE: here, ATTIC: attic, TOGETHER: together}
-
-    def restore_local_time(self, **changes):
-        """Has ComfyUI timed with a model at another size, before its last restart."""
-        plan = self.find_item(Entry(0, "", self.prompt(0, **changes), {}, ["save"])).plan
-        key = Key(HERE, forecast.name_models(plan.models), forecast.FORWARD)
-        self.post(events.TimesRead(StoredTimes({HERE: "RTX 4060"}, {key: (1.0,)}), "RTX 4060"))
 
     def restart(self):
         """Keeps what the core has stored."""
@@ -162,7 +156,6 @@ class SplitModels(Routes):
         self.assertEqual(self.reach_turn().place, HERE)
 
     def test_faster_agents_together_get_no_image_and_their_time_is_not_shown(self):
-        self.restore_local_time()
         self.expect_times(8, 9, 2)
         self.assertEqual(self.run_images(3), [HERE] * 3)
         self.assertEqual([row["label"] for row in self.preview()["times"]], ["On this GPU", "On attic"])

@@ -10,24 +10,16 @@ from comfyui.scheduler.workers.worker import IllegalTransition, Stage, Trigger, 
 
 # By stage: the triggers that lead a new worker there, and the stage after each legal trigger.
 ROWS = {
-    "AGENT": ("", {"CLAIM": "VACANT", "EXPECT_QUEUE": "DUE"}),
-    "DUE": ("EXPECT_QUEUE", {"CLAIM": "VACANT", "START_STANDBY": "STANDBY", "EVICT": "AGENT"}),
-    "RELEASING": ("CLAIM TAKE RELEASE", {"CONFIRM": "STANDBY", "CLAIM": "DIRECT", "END": "DUE"}),
-    "STANDBY": ("CLAIM TAKE LEND", {"CLAIM": "CLAIMED", "END": "AGENT"}),
+    "AGENT": ("", {"CLAIM": "VACANT"}),
     "VACANT": ("CLAIM", {"TAKE": "DIRECT", "EVICT": "AGENT"}),
-    "CLAIMED": (
-        "CLAIM TAKE LEND CLAIM",
-        {"NEED_CHILD": "HANDOVER", "TAKE": "DIRECT", "LEND": "STANDBY", "END": "VACANT"},
-    ),
-    "HANDOVER": ("CLAIM TAKE LEND CLAIM NEED_CHILD", {"TAKE": "DIRECT", "LEND": "STANDBY", "END": "VACANT"}),
-    "DIRECT": ("CLAIM TAKE", {"LEND": "STANDBY", "RELEASE": "RELEASING", "END": "VACANT"}),
+    "DIRECT": ("CLAIM TAKE", {"END": "VACANT"}),
 }
 
 
 def make_worker(stage):
     worker = Worker("attic")
     for name in ROWS[stage.name][0].split():
-        worker.apply(1.0, Trigger[name])
+        worker.apply(Trigger[name])
     return worker
 
 
@@ -42,15 +34,15 @@ class Transitions(unittest.TestCase):
             with self.subTest(stage=stage.name, trigger=trigger.name):
                 worker = make_worker(stage)
                 self.assertIs(worker.stage, stage)
-                worker.apply(2.0, trigger)
-                self.assertEqual((worker.stage.name, worker.since), (ROWS[stage.name][1][trigger.name], 2.0))
+                worker.apply(trigger)
+                self.assertEqual(worker.stage.name, ROWS[stage.name][1][trigger.name])
 
     def test_any_other_transition_is_rejected_and_changes_nothing(self):
         for stage, trigger in list_pairs(is_legal=False):
             with self.subTest(stage=stage.name, trigger=trigger.name):
                 worker = make_worker(stage)
                 with self.assertRaisesRegex(IllegalTransition, f"attic .* {trigger.name} from {stage.name}"):
-                    worker.apply(2.0, trigger)
+                    worker.apply(trigger)
                 self.assertIs(worker.stage, stage)
 
     def test_only_a_transition_changes_the_stage(self):
@@ -61,5 +53,5 @@ class Transitions(unittest.TestCase):
         for stage, trigger in list_pairs(is_legal=True):
             worker = make_worker(stage)
             had_child = worker.has_child
-            worker.apply(2.0, trigger)
+            worker.apply(trigger)
             self.assertEqual(had_child and not worker.has_child, trigger is Trigger.END, (stage, trigger))

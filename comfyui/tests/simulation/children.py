@@ -86,10 +86,6 @@ class Children:
             world.spawn(self._unload(action.child))
         elif isinstance(action, actions.UnloadGuest):
             world.unload(GUEST, action.gpu)
-        elif isinstance(action, actions.ReleaseGuest):
-            world.spawn(self._release_guest(action.gpu))
-        elif isinstance(action, actions.StartStandbyGuest):
-            self._guests_ready_at.setdefault(action.gpu, world.now + CHILD_START_SECONDS)
         elif isinstance(action, actions.CloseGuest):
             self._close_guest(action.gpu)
         elif isinstance(action, actions.PrepareJob):
@@ -162,27 +158,9 @@ class Children:
             world.post(events.ChildReady(child))
 
     def _unload(self, child):
-        world = self._world
-        fault = world.draw_fault("no answer", "kept memory")
         while self._running.get(child) is not None and child not in self._hanging:
             yield UNLOAD_SECONDS
-        world.unload(child)
-        yield UNLOAD_SECONDS
-        if child in self._running and child not in self._hanging and fault != "no answer":
-            world.post(events.ChildUnloaded(child, gpu_bytes=1 << 30 if fault else 0))
-
-    def _release_guest(self, gpu):
-        world = self._world
-        fault = world.draw_fault("no answer", "kept memory")
-        ready_at = self._guests_ready_at.get(gpu, math.inf)
-        if ready_at > world.now:
-            self._close_guest(gpu)
-            world.post(events.GuestClosed(gpu))
-            return
-        world.unload(GUEST, gpu)
-        yield UNLOAD_SECONDS
-        if self._guests_ready_at.get(gpu) == ready_at and gpu not in self._frozen_guests and fault != "no answer":
-            world.post(events.GuestUnloaded(gpu, gpu_bytes=1 << 30 if fault else 0))
+        self._world.unload(child)
 
     def _crash(self, child):
         self._end_child(child)

@@ -227,7 +227,6 @@ class Executor:
         world = self._world
         prompt = find_prompt(self._item)
         names = [gpu] if gpu else [world.household.gpus[0].name, *world.read_household().others]
-        yield from self._await_job(events.GPUsAwaited())
         world.invariants.check_agents(names)
         members = list(map(world.find_gpu, names))
         work, *others = (world.household.time_work(member, prompt) for member in members)

@@ -23,7 +23,6 @@ QUESTIONS = {
     events.TurnReached: actions.Decision,
     events.GPUChosen: actions.Decision,
     events.PlacementAsked: actions.Placed,
-    events.GPUsAwaited: actions.Decision,
     events.SamplingBegan: actions.ComputeInputs,
     events.MemoryExhausted: (actions.RouteChosen, actions.Refusal),
     events.AnswerMissing: actions.Decision,
@@ -60,8 +59,7 @@ class Invariants:
         self._is_chosen = False  # The user has fixed that prompt's place.
         self._children = {}  # By the id of each child that is not stopped: the GPU that it has opened, or "".
         self._child_ids = set()
-        self._ready = set()  # The ids of children, as is the next.
-        self._with_models = set()
+        self._ready = set()  # The ids of children.
         self._jobs = {}  # By id: those that are not discarded.
         self._job_ids = set()
         self._prepared = set()  # The ids of the jobs that may be sent.
@@ -114,8 +112,7 @@ class Invariants:
 
     def check_agents(self, gpus):
         """The agents of these GPUs are about to compute."""
-        holders = [child for child, opened in self._children.items() if opened in gpus and child in self._with_models]
-        require(not holders, "an agent computes only on a GPU on which no child may hold a model")
+        require(set(gpus).isdisjoint(self._children.values()), "an agent computes only on a GPU without a child")
 
     def check_rest(self):
         require(not self._jobs, "an idle ComfyUI keeps no job")
@@ -132,8 +129,6 @@ class Invariants:
             self._excluded = event.excluded
         elif isinstance(event, events.ChildReady):
             self._ready.add(event.child)
-        elif isinstance(event, events.ChildUnloaded) and not event.gpu_bytes and event.child not in self._sent:
-            self._with_models.discard(event.child)
         elif isinstance(event, events.JobPrepared):
             self._prepared.add(event.job)
         elif isinstance(event, (events.JobEnded, events.JobComputed)):
@@ -215,8 +210,6 @@ class Invariants:
         require(self._children.get(child, "") == opened, "a job and its child have the same GPU")
         others = [other for other in self._sent.values() if other.gpu == job.gpu and other.id not in self._cancelled]
         require(not others, "a GPU has one job at a time")
-        if not job.is_built_in:
-            self._with_models.add(child)
         self._prepared.remove(job.id)
         self._sent[child] = job
 

@@ -207,13 +207,11 @@ class Gate:
             shutil.copyfile(path, target)
             self._pickles.allow(name, target, digest)
 
-    def report_usage(self, is_working: bool, is_on_standby: bool = False) -> None:
+    def report_usage(self, is_working: bool) -> None:
         """Tells the agent which load and memory of the GPU are not those of the owner's programs."""
         has_context = comfy.model_management.get_torch_device().type != "cpu"
         gpu_bytes = memory.CONTEXT_BYTES + memory.measure_own_gpu_memory() if has_context else 0
-        self._send_control(
-            {"type": "usage", "is_working": is_working, "gpu_bytes": gpu_bytes, "is_on_standby": is_on_standby}
-        )
+        self._send_control({"type": "usage", "is_working": is_working, "gpu_bytes": gpu_bytes})
 
 
 def _check_code(prompt: graph.Prompt, own_classes: frozenset[str], allows_packs: bool) -> None:

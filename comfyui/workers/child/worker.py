@@ -202,9 +202,8 @@ class Worker:
         """Runs one job after another until the process ends."""
         jobs: queue.SimpleQueue[tuple[messages.JobRequest | messages.Unload, dict[str, bytes]]] = queue.SimpleQueue()
         threading.Thread(target=self._read, args=(inbox, jobs), daemon=True).start()
-        ram_bytes = memory.measure_own_ram()
         if self._gate is None:
-            self.report({**ready, "ram_bytes": ram_bytes})
+            self.report({**ready, "ram_bytes": memory.measure_own_ram()})
         else:
             own = sources.describe(self._gate.follows_rule, self._gate.allows_all_nodes)
             self.report(messages.GuestReady(type="ready", sources=own))
@@ -214,12 +213,7 @@ class Worker:
             job, inputs = self._kernel_check.take_next(jobs, self._call) or jobs.get(timeout=timeout)
             if job["type"] != "job":
                 self._call(self._unload)
-                if self._gate is not None:
-                    self._gate.report_usage(is_working=False, is_on_standby=job["type"] == "standby")
-                if self._gate is None or job["type"] == "standby":
-                    gpu_bytes = memory.measure_own_gpu_memory()
-                    growth = memory.measure_own_ram() - ram_bytes
-                    self.report({"type": "unloaded", "gpu_bytes": gpu_bytes, "ram_bytes": growth})
+                self._report_usage(is_working=False)
                 continue
             if (admitted := self._admit(job, inputs)) is not None:
                 self._tuning.refresh()  # A guest's job thread cannot read those tables.
@@ -307,7 +301,7 @@ class Worker:
                 self._recorder.steps.watched_job = message["id"]
             elif message["type"] == "input":
                 inputs[message["digest"]] = data
-            elif message["type"] in ("unload", "standby"):
+            elif message["type"] == "unload":
                 if self._gate is None or jobs.qsize() < MAX_WAITING_JOBS:
                     jobs.put((message, {}))
             else:

@@ -37,8 +37,8 @@ class Survey:
     def nodes(self) -> tuple[str, ...]:
         return gpus.list_node_names(self._answer)
 
-    def read_nodes(self, now: float, is_urgent: bool = False) -> None:
-        if now < self._nodes_due and not is_urgent:
+    def read_nodes(self, now: float) -> None:
+        if now < self._nodes_due:
             return
         self._nodes_due = now + NODES_SECONDS
         self._read_at = now

@@ -134,8 +134,6 @@ class Children:
             self._post(events.ChildImporting(child_id, message["pack"]))
         elif message["type"] == "ready":
             self._note_ready(child_id, child, message)
-        elif message["type"] == "unloaded":
-            self._post(events.ChildUnloaded(child_id, message["gpu_bytes"], message["ram_bytes"]))
         elif message["type"] == "failed":
             failure = failures.parse_failure({**message, "summary": pool.START_SUMMARIES[message["stage"]]})
             self._post(events.ChildStartFailed(child_id, dataclasses.replace(failure, output=tuple(child.output))))

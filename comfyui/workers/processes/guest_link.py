@@ -61,7 +61,6 @@ class Link:
     ) -> None:
         self.sources: messages.Sources | None = None  # It is set when the guest is ready.
         self.failure: failures.Failure | None = None  # It is set when the connection has ended.
-        self.is_on_standby = False  # The agent's models may be on its GPU, so it must get no message yet.
         self.message_count = 0  # It includes the heartbeats.
         self._jobs: dict[int, _OpenJob] = {}  # By id. The guest may only report about these.
         self._is_reply_sent = threading.Event()  # A guest asks for one draw at a time.
@@ -128,8 +127,6 @@ class Link:
         elif kind == "draw":
             self._check_draw()
             self._on_message(self, message, payload)
-        elif kind == "unloaded":
-            self._on_message(self, _parse_unloaded(message), b"")
         elif kind == "checked":
             self._on_message(self, _parse_check(message), b"")
         elif kind != "heartbeat":
@@ -182,10 +179,6 @@ def _parse_sources(fields: Mapping[str, Any]) -> messages.Sources:
         "follows_rule": fields.get("follows_rule") is True,
         "allows_all_nodes": fields.get("allows_all_nodes") is True,
     }
-
-
-def _parse_unloaded(fields: Mapping[str, Any]) -> messages.Unloaded:
-    return {"type": "unloaded", "gpu_bytes": int(fields["gpu_bytes"]), "ram_bytes": int(fields["ram_bytes"])}
 
 
 def _parse_check(fields: Mapping[str, Any]) -> messages.KernelsChecked:

@@ -14,7 +14,7 @@ import functools
 import hashlib
 import logging
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from ...cluster.endpoint import faults
@@ -25,10 +25,9 @@ from ...prompts.graph import Prompt
 from ...prompts.plan import WorkerKind
 from ...scheduler import events
 from ...scheduler.actions import SendJob
-from ...scheduler.gpus import GPU, find_node
+from ...scheduler.gpus import find_node
 from ...scheduler.retries import failures
 from ..checks import StoredProofs
-from ..hardware import claims
 from ..job_data.node_results import NodeResults
 from ..job_data.preparation import JobData
 from ..job_data.requests import Payloads
@@ -91,15 +90,7 @@ def _read_sources(link: Link) -> tuple[messages.Sources, messages.Sources]:
 class Guests:
     """Any thread may use it."""
 
-    def __init__(
-        self,
-        post: Callable[[events.Event], object],
-        children: Children,
-        read_gpus: Callable[[], Sequence[GPU]],
-        proofs: StoredProofs,
-    ) -> None:
-        """read_gpus asks the cluster."""
-        self._read_gpus = read_gpus
+    def __init__(self, post: Callable[[events.Event], object], children: Children, proofs: StoredProofs) -> None:
         self._post = post
         self._children = children
         self._conversions = Conversions()
@@ -107,7 +98,6 @@ class Guests:
         self._lock = threading.Lock()  # It guards the following fields, and is not held during I/O.
         self._links: dict[str, Link] = {}  # By GPU.
         self.unconfined: frozenset[str] = frozenset()  # The GPUs whose latest guest has failed its self-test of reads.
-        self._opening: set[str] = set()  # The GPUs whose guest on standby is wanted, and has no link yet.
         self._runs: dict[int, _Run] = {}  # By the id of each job whose end has not been reported.
 
     def start(self, action: SendJob, data: JobData, request: JobRequest) -> None:
@@ -115,13 +105,6 @@ class Guests:
         with self._lock:
             self._runs[action.job.id] = run
         threading.Thread(target=self._begin, args=(run,), name="distorch-lookahead-guest-job", daemon=True).start()
-
-    def start_standby(self, gpu: str, device: str) -> None:
-        with self._lock:
-            self._opening.add(gpu)
-        threading.Thread(
-            target=self._open_standby, args=(gpu, device), name="distorch-lookahead-standby", daemon=True
-        ).start()
 
     def cancel(self, job_id: int) -> None:
         with self._lock:
@@ -149,48 +132,17 @@ class Guests:
             return {gpu: link.message_count for gpu, link in self._links.items() if link.sources is None}
 
     def unload(self, gpu: str) -> None:
-        if (link := self._links.get(gpu)) and not link.is_on_standby:
+        if link := self._links.get(gpu):
             link.send({"type": "unload"})
-
-    def release(self, gpu: str) -> None:
-        """Returns a guest to standby. One that is still starting ends instead, because its agent cannot wait for it."""
-        if (link := self._links.get(gpu)) and link.is_on_standby:  # Its cancelled job has not reached it.
-            self._post(events.GuestUnloaded(gpu))
-        elif link and link.sources is not None:
-            link.is_on_standby = True
-            link.send({"type": "standby"})
-        else:
-            self.close(gpu)
-            self._post(events.GuestClosed(gpu))
 
     def close(self, gpu: str) -> None:
         with self._lock:
             link = self._links.pop(gpu, None)
-            self._opening.discard(gpu)
             for run in self._runs.values():
                 if run.action.job.gpu == gpu:
                     run.is_cancelled.set()
         if link is not None:
             link.close()
-
-    def _open_standby(self, gpu: str, device: str) -> None:
-        """A failure only means that the first job starts its own guest."""
-        try:
-            stream = guest_routes.open_stream(endpoint_state.cluster.client(), find_node(gpu), device, is_standby=True)
-        except ClusterError as error:
-            log.debug("distorch: %s gets no guest on standby: %s", gpu, error)
-            stream = None
-        with self._lock:
-            is_wanted = gpu in self._opening
-            self._opening.discard(gpu)
-            if is_wanted and stream is not None:
-                self._links[gpu] = self._make_link(gpu, stream)
-                self._links[gpu].is_on_standby = True
-                return
-        if stream is not None:
-            stream.close()
-        elif is_wanted:
-            self._post(events.GuestClosed(gpu))
 
     def _begin(self, run: _Run) -> None:
         failed_node = ""
@@ -256,7 +208,6 @@ class Guests:
             if run.is_cancelled.is_set() or link.failure is not None:
                 raise _Ended(link.failure)
             run.link = link
-            link.is_on_standby = False
             link.send_job(request, inputs)
         run.payloads = {}
 
@@ -269,11 +220,8 @@ class Guests:
     def _connect(self, run: _Run) -> Link:
         gpu = run.action.job.gpu
         with self._lock:
-            self._opening.discard(gpu)
             link = self._links.get(gpu)
         if link is not None and link.failure is None:
-            if link.is_on_standby:  # That PC's agent holds the job back until the models have left.
-                claims.free_agents_models(self._read_gpus, [gpu], run.is_cancelled)
             return link
         stream = open_stream(gpu, run.action.job.device, functools.partial(self._wait, run))
         link = self._make_link(gpu, stream)
@@ -361,9 +309,6 @@ class Guests:
         return Link(stream, functools.partial(self._receive, gpu), functools.partial(self._note_close, gpu))
 
     def _receive(self, gpu: str, link: Link, message: Any, body: bytes) -> None:
-        if message["type"] == "unloaded":
-            self._post(events.GuestUnloaded(gpu, message["gpu_bytes"], message["ram_bytes"]))
-            return
         if message["type"] == "checked":
             self._children.note_kernel_check(gpu, message)
             return
@@ -413,7 +358,7 @@ class Guests:
             job_ids = [job_id for job_id, run in self._runs.items() if run.link is link]
         for job_id in job_ids:
             self._end(job_id, link.failure or LOST)
-        if link.failure is LOW_RAM and not job_ids and not link.is_on_standby:  # The next job would fill the RAM again.
+        if link.failure is LOW_RAM and not job_ids:  # The next job would fill the RAM again.
             self._post(events.GuestRefused(gpu, LOW_RAM.text, lacks_ram=True))
         if is_unexpected:
             self._post(events.GuestClosed(gpu))

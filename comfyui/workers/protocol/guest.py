@@ -17,7 +17,7 @@ from typing import Any
 
 # Two PCs' packs work together if this is equal. Raise it if a message changes its form or its meaning, or if a
 # guest's results would no longer be ComfyUI's. Other changes at most give a node another key, so it is not adopted.
-PROTOCOL_VERSION = 10
+PROTOCOL_VERSION = 11
 NODES_FILE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "guest_nodes.txt")
 FILE_EXTENSIONS = (".safetensors", ".sft", ".gguf")
 PICKLE_EXTENSIONS = (".bin", ".ckpt", ".pt", ".pth")
@@ -98,7 +98,7 @@ def check_envelope(message: dict[str, Any]) -> None:
         _read(message, "call", int)
         if message.setdefault("error", None) is not None:
             _read(_read(message, "error", dict), "text", str)
-    elif kind not in ("unload", "standby"):
+    elif kind != "unload":
         raise Refused("a message has an unknown type")
 
 

@@ -142,7 +142,7 @@ class GuestJob(TypedDict):
 class Unload(TypedDict):
     """The child drops its models and its cache after its present job."""
 
-    type: Literal["unload", "standby"]  # After standby, a guest also leaves its GPU to the agent.
+    type: Literal["unload"]
 
 
 class Cancel(TypedDict):
@@ -221,14 +221,6 @@ class StartFailed(TypedDict):
     stage: str
     error: str
     traceback: str
-
-
-class Unloaded(TypedDict):
-    """The answer to Unload, with the memory that the child still holds. A guest answers only to standby."""
-
-    type: Literal["unloaded"]
-    gpu_bytes: int
-    ram_bytes: int  # Beyond that in its Ready.
 
 
 class Active(TypedDict):
@@ -353,4 +345,4 @@ class End(TypedDict):
 
 AboutNode = Active | Progress | Step | NodeState | ResultPart | CodeExecuted
 AboutJob = AboutNode | Discarded | Computed | End
-FromChild = Importing | Ready | StartFailed | Unloaded | Draw | RowsAnswer | KernelsChecked | AboutJob
+FromChild = Importing | Ready | StartFailed | Draw | RowsAnswer | KernelsChecked | AboutJob

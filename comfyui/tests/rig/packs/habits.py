@@ -8,7 +8,6 @@ import contextlib
 import copy
 import os
 import threading
-import types
 import zlib
 from typing import ClassVar
 
@@ -259,18 +258,6 @@ class ShiftInPlace(nodes.Node):
         return (model,)
 
 
-class KeepsModel(nodes.Node):
-    """Holds a model outside ComfyUI's cache."""
-
-    INPUTS = {"model": "MODEL"}
-    RETURN_TYPES = ("MODEL",)
-    kept = []
-
-    def run(self, model):
-        self.kept.append(model)
-        return (model,)
-
-
 class Adapter(nodes.Node):
     """Encodes an image with a model and returns a patched model, as an IPAdapter does.
 
@@ -443,25 +430,6 @@ class Photo(nodes.Node):
 
     def run(self, seed):
         return (torch.rand(1, 32, 32, 3, generator=torch.Generator().manual_seed(seed)),)
-
-
-class EmptyClip(nodes.Node):
-    INPUTS = {"width": "INT", "length": "INT"}
-    RETURN_TYPES = ("LATENT",)
-
-    def run(self, width, length):
-        return nodes.EmptySD3LatentImage().run(width, 64, 1)
-
-
-class WithVision(nodes.Node):
-    """Adds an object like that of ComfyUI's CLIP vision models."""
-
-    INPUTS = {"conditioning": "CONDITIONING"}
-    RETURN_TYPES = ("CONDITIONING",)
-
-    def run(self, conditioning):
-        output = types.SimpleNamespace(penultimate_hidden_states=torch.ones(2))
-        return ([[text, {**options, "clip_vision_output": output}] for text, options in conditioning],)
 
 
 class PlacedText(Text):

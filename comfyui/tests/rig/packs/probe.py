@@ -5,7 +5,6 @@
 
 import contextlib
 import functools
-import gc
 import importlib
 import inspect
 import math
@@ -87,14 +86,6 @@ def change_noise():
     torch.randn = draw
 
 
-def measure_models():
-    """Stands for a child's GPU memory, of which each living model takes 1 GiB."""
-    model_class = sys.modules["comfy.model_base"].BaseModel
-    gpu_bytes = sum(issubclass(type(value), model_class) for value in gc.get_objects()) << 30
-    script.record("unloaded", gpu_bytes=gpu_bytes)
-    return gpu_bytes
-
-
 def change_resizing():
     """Changes the last bit of a resized tensor, as another kind of CPU does."""
     original = torch.nn.functional.interpolate
@@ -114,7 +105,6 @@ def add_gpus():
     torch.cpu.get_device_properties = lambda _: types.SimpleNamespace(uuid=opened)
     if opened != "GPU-first":
         change_noise()
-        replace(load("workers.hardware.memory"), "measure_own_gpu_memory", measure_models)
     gpus = load("workers.hardware.gpus")
     read_nodes = gpus.read_nodes
 
@@ -260,33 +250,14 @@ def install(routes):
         replace(dispatcher._scheduler, "step", fail_once)
         return web.json_response({})
 
+    choose_fastest = load("scheduler.placement.routes")._choose_fastest
+
     @routes.post("/probe/share-single-images")
     async def share_single_images(request):
-        """Makes either all GPUs together or ComfyUI's own the fastest route, so that no forecast decides a test."""
+        """With is_on false, no forecast moves a single prompt to another GPU."""
         core = load("scheduler.placement.routes")
         is_on = (await request.json())["is_on"]
-
-        def choose(situation):
-            if not is_on or len(situation.options) == 1:
-                return core.Route()
-            engine = situation.options.get(core.TOGETHER, core.Option()).engine  # An image has no such option.
-            return core.Route(core.TOGETHER, "the test says so", engine=engine)
-
-        override(core, "_choose_fastest", choose)
-        return web.json_response({})
-
-    verdict = load("checks.verdict")
-    measure_error = verdict.measure_error
-
-    @routes.post("/probe/scale-checked-step")
-    async def scale_checked_step(request):
-        """Makes the cluster seem to predict a multiple of its real prediction when it repeats a kept step."""
-        factor = (await request.json())["factor"]
-
-        def measure_scaled(x, expected, found):
-            return measure_error(x, expected, [x - factor * (x - each) for each in found])
-
-        replace(verdict, "measure_error", measure_scaled)
+        override(core, "_choose_fastest", choose_fastest if is_on else lambda _: core.Route())
         return web.json_response({})
 
     steps = load("shared_forward.steps")
