@@ -51,6 +51,11 @@ def summarise(action):
     return type(action), numbers, places
 
 
+def summarise_all(chosen):
+    """Leaves out the log lines, as has_diverged does."""
+    return [summarise(action) for action in chosen if not isinstance(action, actions.Log)]
+
+
 class LoggedScheduler:
     def __init__(self, segment_events):
         inner = scheduler.Scheduler()
@@ -60,7 +65,7 @@ class LoggedScheduler:
 
     def step(self, now, event):
         chosen = self.log.step(now, event)
-        self.steps.append((now, type(event), list(map(summarise, chosen))))
+        self.steps.append((now, type(event), summarise_all(chosen)))
         return chosen
 
 
@@ -83,7 +88,7 @@ class Evenings(unittest.TestCase):
                 self.assertGreater(len(segments), 2)
                 steps = [step for segment in segments for step in replay.replay(segment)]
                 for step, expected in zip(steps, logged.steps, strict=True):
-                    self.assertEqual((step.now, type(step.event), list(map(summarise, step.actions))), expected)
+                    self.assertEqual((step.now, type(step.event), summarise_all(step.actions)), expected)
                     self.assertFalse(step.has_diverged)
 
 

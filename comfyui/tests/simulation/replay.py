@@ -38,7 +38,10 @@ class Step(NamedTuple):
 
     @property
     def has_diverged(self):
-        return self.logged != (None if self.error else [type(action).__name__ for action in self.actions])
+        """Log lines do not count. The core logs a note only once, and cannot recognise one with a hidden word."""
+        replayed = None if self.error else [type(action).__name__ for action in self.actions]
+        logged, replayed = (names and [name for name in names if name != "Log"] for names in (self.logged, replayed))
+        return logged != replayed
 
 
 def replay(segment):
