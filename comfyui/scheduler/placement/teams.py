@@ -87,7 +87,7 @@ def _share_tokens(state: State, plan: Plan, gpus: list[GPU], here: Timing) -> Sh
         if timing is None or best is not None and best.timing.seconds < MIN_FURTHER_SPEEDUP * timing.seconds:
             continue
         partners = (_make_partner(state, gpu, percent) for gpu, percent in zip(gpus, division.share_tokens(chosen)))
-        best = Sharing(Team(tuple(partners), divides_tokens=True), timing)
+        best = Sharing(Team(tuple(sorted(partners)), divides_tokens=True), timing)
     if best is None or here.seconds - best.timing.seconds >= MIN_STARTING_SAVED_SECONDS:
         return best
     return best._replace(cold_gpu=next((gpu for gpu in best.team.list_gpus() if not _can_load(state, plan, gpu)), ""))

@@ -238,8 +238,8 @@ class Sampling(case.Connected):
             "class_type": moves.MODEL_LOADER,
             "inputs": {"dtype": "default", "virtual_vram_gb": 0.0, "allocation": ""},
         }
-        for expected in ("any", "tokens", None):
-            inputs = moves.place_loader(loader, (), True, sharing=moves.Sharing(expected or ""))["inputs"]
+        for expected in ("any", None):
+            inputs = moves.place_loader(loader, (), True, sharing=moves.Sharing(bool(expected)))["inputs"]
             declared = {name for group in nodes.LoadDiffusionModel.INPUT_TYPES().values() for name in group}
             self.sample(
                 nodes.LoadDiffusionModel().load(MODEL, **{name: inputs[name] for name in declared & inputs.keys()})[0]
@@ -247,7 +247,7 @@ class Sampling(case.Connected):
             self.assertEqual(self.server.deployments.pop("studio-tiny").get("numerics"), expected)
         self.assertEqual(nodes.replica_spec("one", "", mixes_numerics=True), {"numerics": "one"})
         vae = moves.place_loader(
-            {"class_type": "DistorchLoadVAE", "inputs": {}}, (), True, sharing=moves.Sharing("any")
+            {"class_type": "DistorchLoadVAE", "inputs": {}}, (), True, sharing=moves.Sharing(True)
         )
         self.assertNotIn("mixes_numerics", vae["inputs"])
 
