@@ -94,7 +94,7 @@ class Reason(enum.Enum):
     SHARED_STEPS = "{gpus} {verb} computed a part of its steps"
     PARTNER_LEFT = "ComfyUI computes the steps without {gpu}, because {cause}"
     TOKENS_REFUSED = "its forwards cannot be divided by tokens: {cause}"
-    TOKENS_TOO_SLOW = "a divided block was not faster, so the GPUs' PCIe slots are too slow for this model"
+    TOKENS_TOO_SLOW = "a divided block was not faster than a whole one, as with a slow PCIe slot or a busy GPU"
     NO_DIVISION = "its steps have no parts that two GPUs could share"
     NO_KEY = "of {cause}"
     COUPLED_ROWS = "{patch} may need all parts of a step on one GPU"
