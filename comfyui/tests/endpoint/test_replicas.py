@@ -246,9 +246,7 @@ class Sampling(case.Connected):
             )
             self.assertEqual(self.server.deployments.pop("studio-tiny").get("numerics"), expected)
         self.assertEqual(nodes.replica_spec("one", "", mixes_numerics=True), {"numerics": "one"})
-        vae = moves.place_loader(
-            {"class_type": "DistorchLoadVAE", "inputs": {}}, (), True, sharing=moves.Sharing(True)
-        )
+        vae = moves.place_loader({"class_type": "DistorchLoadVAE", "inputs": {}}, (), True, sharing=moves.Sharing(True))
         self.assertNotIn("mixes_numerics", vae["inputs"])
 
 
