@@ -71,7 +71,6 @@ class SharedSampling(abc.ABC):
         self._guider: Any  # It has the processed conditions while the sampler runs.
         self._options: Any  # See steps.identify_options.
         self._has_ended = False  # The partners are dismissed.
-        self._whole_step_seconds = 0.0  # See events.SharingEnded.
         self._saved_seconds = 0.0  # ComfyUI would have needed these for its partners' part.
         self._step_count = 0
 
@@ -129,9 +128,7 @@ class SharedSampling(abc.ABC):
         """Dismisses the partners once. The cause has no text if they have served to the end."""
         if not self._has_ended:
             self._has_ended = True
-            ended = events.SharingEnded(
-                self.team, str(cause), cause.culprit, self._whole_step_seconds, cause.has_other_model, cause.is_stale
-            )
+            ended = events.SharingEnded(self.team, str(cause), cause.culprit, cause.has_other_model, cause.is_stale)
             self._dispatcher.post(ended)
 
     def _try(self, action: Callable[[], T]) -> T | None:

@@ -38,6 +38,7 @@ class SharedTokens(SharedSampling):
     _member: Member | None = None
     _descriptions: tuple[Hashable, ...] = ()  # See blocks.describe_blocks.
     _forward_seconds = 0.0  # ComfyUI's time for a whole forward, from the block check.
+    _whole_step_seconds = 0.0  # The same for all forwards of the latest step.
 
     def _find_obstacle(self, guider: Any) -> str:
         if obstacle := super()._find_obstacle(guider):

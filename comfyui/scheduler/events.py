@@ -430,7 +430,6 @@ class SharingEnded(Event):
     team: Team
     obstacle: str = ""  # A clause, if it could not use them to its end.
     culprit: Partner | None = None  # It has caused that obstacle. None stands for the model, its patches or its size.
-    whole_step_seconds: float = 0.0  # ComfyUI's step without partners, as the block check has timed it, or 0.
     has_other_model: bool = False  # The child's sampling had another key.
     is_stale: bool = False  # The worker has used a differing file or function, which only a new worker forgets.
 
