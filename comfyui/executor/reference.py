@@ -80,7 +80,9 @@ class ReferenceRecorder:
         if steps is not None and steps["forward"] is not None:
             steps["forward"] = first_steps.select_rows(steps["forward"], conditions, images)
 
-    def finish(self, computed: Set[str], find_outputs: Callable[[str], Outputs | None], is_divided: bool = False) -> None:
+    def finish(
+        self, computed: Set[str], find_outputs: Callable[[str], Outputs | None], is_divided: bool = False
+    ) -> None:
         """Offers the results if all samplers are among computed, the nodes that have run in this prompt.
 
         For is_divided, see Reference.

@@ -29,6 +29,7 @@ log = logging.getLogger("distorch")
 # In its first step, a child loads weights and may compile kernels. ComfyUI waits for it as if it saved so much.
 FIRST_STEP_SECONDS = 30.0
 MAX_ERROR_CHARACTERS = 200
+FURTHER_INPUTS = frozenset({"control", "area"})  # These fields of a condition change the arguments of the blocks.
 
 
 class SharedTokens(SharedSampling):
@@ -123,7 +124,7 @@ class SharedTokens(SharedSampling):
     def _describe_combination(self, step: Step) -> Hashable:
         """Returns the facts on which a block check depends. A text's length and a LoRA's values are not among them."""
         given = [each for listed in step.conds for each in listed or ()]
-        inputs = frozenset(name for each in given for name in (*each["model_conds"], *each.keys() & {"control", "area"}))
+        inputs = frozenset(name for each in given for name in (*each["model_conds"], *each.keys() & FURTHER_INPUTS))
         kernel = speed.override_name(step.options["transformer_options"].get(speed.OVERRIDE))
         dtype = step.model.get_dtype(), step.model.manual_cast_dtype
         return self._descriptions, dtype, kernel, tuple(step.x.shape), len(given), inputs, self._team

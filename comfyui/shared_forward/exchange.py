@@ -30,7 +30,10 @@ MIN_SLOT_BYTES = 1 << 20
 STATUS_BYTES = 4096  # For the status lines of all members.
 # A status line has these words. Tags and values alternate between two words, as the slots do.
 LINE_WORDS = 8
-SEQUENCE, STOP, TAG, VALUE = 0, 1, 2, 4
+SEQUENCE = 0
+STOP = 1
+TAG = 2
+VALUE = 4
 # A member sleeps only after this time. On Windows, a sleep may last 0.5 ms, and 16 ms before Python 3.11.
 SPIN_SECONDS = 0.05 if sys.platform == "win32" and sys.version_info < (3, 11) else 0.002
 SLEEP_SECONDS = 0.00005

@@ -173,7 +173,8 @@ def _run_cat(op: Any, tensors: list[Any], dim: int = 0) -> Divided:
         runs = tuple((owner, sum(length for _, length in adjacent)) for owner, adjacent in by_owner)
         return Divided(op([part.local for part in parts], dim), lead.axis, runs)
     _require(all(getattr(each, "runs", lead.runs) == lead.runs for each in tensors))
-    own = [each.local if isinstance(each, Divided) else tokens.select_own(each, lead.axis, lead.runs) for each in tensors]
+    select = functools.partial(tokens.select_own, axis=lead.axis, runs=lead.runs)
+    own = [each.local if isinstance(each, Divided) else select(each) for each in tensors]
     return Divided(op(own, dim), lead.axis, lead.runs)
 
 

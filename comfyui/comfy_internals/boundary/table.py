@@ -49,6 +49,7 @@ _EARLY_NODES = "nodes run outside the executor's order"
 _GPU_BUDGET = "a worker divides its memory with ComfyUI"
 _HANDOVER = "a shared prompt drops ComfyUI's own models from its cache"
 _CHECK = "a check repeats a step with ComfyUI's own model"
+_IN_PLACE = "only a tensor without views is divided in place"
 _AFTER_NODE = "ComfyUI calls it after each node"
 _RECORDER = "the recorder is a dispatch mode over tensors without memory"
 
@@ -354,6 +355,9 @@ _SWITCH_READS = [
         "cleanup_prefetch_queues()"),
     *declare(Feature.LOOKAHEAD, Use.READ, "a repeated block must not get its LoRA twice", "comfy.ops",
         "._prefetch", ".xfer_dest", ".signature", ".resident", "._lowvram_function"),
+    *declare(Feature.LOOKAHEAD, Use.READ, _IN_PLACE, "torch._C", "_storage_Use_Count"),
+    *declare(Feature.LOOKAHEAD, Use.READ, _IN_PLACE, "torch:Tensor", "_use_count"),
+    *declare(Feature.PACK, Use.READ, "a block's arguments are nested", "torch.utils", "_pytree"),
     *declare(Feature.LOOKAHEAD, Use.OVERRIDDEN, "all members batch the conditions alike", _PATCHER,
         "get_free_memory(device)"),
     *declare(Feature.LOOKAHEAD, Use.READ, "the exchange pins its shared memory", _MANAGEMENT,

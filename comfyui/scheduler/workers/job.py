@@ -123,7 +123,7 @@ class Job:
 
     @property
     def warms_up(self) -> bool:
-        """Whether it makes a forward before its first rows. The members of a team of tokens load in their first step."""
+        """Whether it makes a forward before its first rows. A team of tokens loads in its first step."""
         return self.pace.change is not Change.NONE and not self.divides_tokens
 
     @property

@@ -10,7 +10,8 @@ import torch
 
 from comfyui.executor.loaded_files import LoadedFiles
 from comfyui.executor.reference import ReferenceRecorder
-from comfyui.executor.shared_steps import Part, SharedSampling
+from comfyui.executor.shared_rows import Part, SharedRows
+from comfyui.executor.shared_steps import Step
 from comfyui.executor.ways.shared_forward import SharedForward
 from comfyui.workers.planning import files
 from comfyui.workers.processes.repeats import OwnResult
@@ -37,10 +38,11 @@ class Kept(unittest.TestCase):
 
     def share_first_step(self, own, other, is_sent=True):
         """Returns the number of images that are kept for each condition."""
-        sampling = SharedSampling(self.dispatcher, None, None, "sampler", mock.Mock(gpu="attic"))
+        sampling = SharedRows(self.dispatcher, None, None, "sampler", mock.Mock())
+        sampling._links = [mock.Mock(partner=mock.Mock(gpu="attic"))]
         sampling._outcome = mock.Mock()
         with mock.patch.multiple(sampling, _send=lambda _: is_sent, _receive=lambda *_: [X]):
-            sampling._compute_parts(lambda _: [X], own, other, {"x": X}, X)
+            sampling._compute_parts(Step(lambda *_: [X, X], None, [1, 1], X, X, {}, ["a", "b"]), own, other)
         steps = {"forward": {"x": X, "sigma": torch.ones(2), "denoised": [X, X]}}
         way = SharedForward(self.dispatcher, self.running, {"sampler": sampling})
         way._reference = ReferenceRecorder(self.dispatcher, self.running, is_complete=False)

@@ -43,7 +43,7 @@ def mix_tokens_in_place(x):
 LOCAL = {
     "elementwise": lambda x: torch.addcmul(x, x.sigmoid(), OTHER) - WEIGHT[0],
     "linear": lambda x: functional.linear(x, WEIGHT, WEIGHT[0]) / 3,
-    "norms": lambda x: functional.rms_norm(functional.layer_norm(x, [TOKENS]), [TOKENS]) + functional.normalize(x, dim=2),
+    "norms": lambda x: torch.rms_norm(functional.layer_norm(x, [TOKENS]), [TOKENS]) + functional.normalize(x, dim=2),
     "reduction": lambda x: x - x.mean(-1, keepdim=True) + x.sum(0)[None].softmax(-1),
     "heads": lambda x: x.view(2, TOKENS, 3, 4).transpose(1, 2).flatten(0, 1).view(2, 3, TOKENS, 4).permute(0, 2, 1, 3)
     .reshape(X.shape),

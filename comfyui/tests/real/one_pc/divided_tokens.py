@@ -75,7 +75,7 @@ class DividedTokens(unittest.TestCase):
 
     def test_a_cache_of_steps_is_not_divided(self):
         def patch(g, model):
-            return g.add("EasyCache", model=model, reuse_threshold=0.2, start_percent=0.15, end_percent=1, verbose=False)
+            return g.add("EasyCache", model=model, reuse_threshold=0.2, start_percent=0.1, end_percent=1, verbose=False)
 
         self.assertIn("may need all parts of a step on one GPU", self.assert_like_alone(103, BOTH[:1], patch))
 
