@@ -102,7 +102,8 @@ class SharedTokens(SharedSampling):
 
     def _compute_together(self, member: Member, step: Step) -> Outputs:
         combination = self._describe_combination(step)
-        self._forward_seconds = state.checked_combinations.get(combination, 0.0)
+        checked = state.checked_combinations
+        self._forward_seconds = checked.use(combination) or 0.0
         kinds = [] if self._forward_seconds else block_check.number_kinds(self._descriptions)
         check = BlockCheck(kinds, all(each.is_equal for each in self.team.partners)) if kinds else None
         free_bytes = int(self._guider.model_patcher.get_free_memory(step.x.device))
@@ -116,7 +117,7 @@ class SharedTokens(SharedSampling):
         self._await_answers()  # A child may still report a denied action, a failed kernel or another variable.
         if check is not None and member.forward_count:
             check.judge()
-            self._forward_seconds = state.checked_combinations[combination] = check.whole_seconds
+            self._forward_seconds = checked[combination] = check.whole_seconds
         if not member.forward_count and not self.is_divided:
             raise Refused("none of its blocks gets enough tokens")
         return outputs

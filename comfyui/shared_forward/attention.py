@@ -49,8 +49,9 @@ def override(inner: Any, function: Any, q: Any, k: Any, v: Any, heads: int, *arg
         return attend(kernel, q, k, v, mask, axis, output_axis)
     mask = _select_mask(tokens.gather(mask), q)
     chunks = ([Divided(each, axis, whole.runs) for each in whole.local.chunk(groups, head_axis)] for whole in (k, v))
+    queries = q.local.chunk(groups, head_axis)
     gathered = tokens.gather_in_turn(list(zip(*chunks)))
-    outputs = [kernel(own, *pair, mask) for own, pair in zip(q.local.chunk(groups, head_axis), gathered)]
+    outputs = [kernel(own, keys, values, mask) for own, (keys, values) in zip(queries, gathered)]
     return Divided(torch.cat(outputs, output_head_axis), output_axis, q.runs)
 
 

@@ -26,7 +26,7 @@ def describe_blocks(model: torch.nn.Module) -> tuple[Hashable, ...]:
     return tuple((name, *map(_describe_module, block.modules())) for name, block in list_blocks(model))
 
 
-def _describe_module(module: torch.nn.Module) -> Hashable:
+def _describe_module(module: torch.nn.Module) -> tuple[Any, ...]:
     """Numbers do not count, because many blocks have their index."""
     attributes = vars(module)
     forward = attributes.get("forward")
