@@ -176,24 +176,6 @@ class ChildExited(Event):
 
 
 @dataclass(frozen=True)
-class ChildUnloaded(Event):
-    """A worker has dropped its models and its cache, and still holds this memory."""
-
-    child: int
-    gpu_bytes: int = 0  # Without its CUDA context.
-    ram_bytes: int = 0  # Beyond that of a new child.
-
-
-@dataclass(frozen=True)
-class GuestUnloaded(Event):
-    """The same for a guest, which is now on standby."""
-
-    gpu: str
-    gpu_bytes: int = 0
-    ram_bytes: int = 0
-
-
-@dataclass(frozen=True)
 class GuestRefused(Event):
     """A guest cannot start, or has other code than this PC."""
 
@@ -369,11 +351,6 @@ class TurnPlaced(Event):
 
 
 @dataclass(frozen=True)
-class GPUsAwaited(Event):
-    """Asks whether the workers have released the GPUs that the prompt's agents use. The reply is a Decision."""
-
-
-@dataclass(frozen=True)
 class RAMNeeded(Event):
     """ComfyUI is about to load a model of which a GPU's child has the only copy that fits into the RAM."""
 
@@ -453,7 +430,6 @@ class SharingEnded(Event):
     team: Team
     obstacle: str = ""  # A clause, if it could not use them to its end.
     culprit: Partner | None = None  # It has caused that obstacle. None stands for the model, its patches or its size.
-    whole_step_seconds: float = 0.0  # ComfyUI's step without partners, as the block check has timed it, or 0.
     has_other_model: bool = False  # The child's sampling had another key.
     is_stale: bool = False  # The worker has used a differing file or function, which only a new worker forgets.
 

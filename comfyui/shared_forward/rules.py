@@ -17,7 +17,6 @@ from . import attention, tokens
 from .tokens import Divided, Refused, Runs
 
 FUSED_NAMESPACE = "comfy_kitchen"
-RECEIVES_TOKENS = "distorch_receives_tokens"  # This attribute marks a whole tensor that a divided one was copied to.
 
 Rule = Callable[..., Any]  # It takes the operation, and then that operation's arguments.
 
@@ -78,8 +77,6 @@ def _run_whole(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
                 raise Refused(f"it changes all tokens through a view, with {op.overloadpacket.__name__}")
             target.local.copy_(tokens.select_own(whole, target.axis, target.runs))
             result = target if result is whole else result
-        elif op is torch.ops.aten.copy_.default:
-            setattr(target, RECEIVES_TOKENS, True)
     return _wrap(result, 0, ()) if op.is_view and isinstance(args[0], Divided) else result
 
 
@@ -176,7 +173,8 @@ def _run_cat(op: Any, tensors: list[Any], dim: int = 0) -> Divided:
         runs = tuple((owner, sum(length for _, length in adjacent)) for owner, adjacent in by_owner)
         return Divided(op([part.local for part in parts], dim), lead.axis, runs)
     _require(all(getattr(each, "runs", lead.runs) == lead.runs for each in tensors))
-    own = [each.local if isinstance(each, Divided) else tokens.select_own(each, lead.axis, lead.runs) for each in tensors]
+    select = functools.partial(tokens.select_own, axis=lead.axis, runs=lead.runs)
+    own = [each.local if isinstance(each, Divided) else select(each) for each in tensors]
     return Divided(op(own, dim), lead.axis, lead.runs)
 
 

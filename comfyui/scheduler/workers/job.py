@@ -65,6 +65,7 @@ class Reference:
     results: object  # Of its nodes. Only the driver reads them.
     nodes: frozenset[str]  # A spot check compares these.
     is_complete: bool  # It has all results, as a worker with other code needs them.
+    is_divided: bool = False  # A team has divided its forwards by tokens, so the repeat also checks that division.
 
 
 @dataclasses.dataclass(eq=False)
@@ -122,7 +123,7 @@ class Job:
 
     @property
     def warms_up(self) -> bool:
-        """Whether it makes a forward before its first rows. The members of a team of tokens load in their first step."""
+        """Whether it makes a forward before its first rows. A team of tokens loads in its first step."""
         return self.pace.change is not Change.NONE and not self.divides_tokens
 
     @property
