@@ -47,7 +47,8 @@ def override(inner: Any, function: Any, q: Any, k: Any, v: Any, heads: int, *arg
 
     if groups == 1:
         return attend(kernel, q, k, v, mask, axis, output_axis)
-    mask = _select_mask(tokens.gather(mask), q)
+    (mask,) = tokens.gather((mask,))
+    mask = _select_mask(mask, q)
     chunks = ([Divided(each, axis, whole.runs) for each in whole.local.chunk(groups, head_axis)] for whole in (k, v))
     queries = q.local.chunk(groups, head_axis)
     gathered = tokens.gather_in_turn(list(zip(*chunks)))

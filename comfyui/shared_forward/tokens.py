@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple, NoReturn
 
 import torch
-from torch.utils._pytree import tree_leaves, tree_map_only
+from torch.utils._pytree import tree_leaves, tree_map
 
 from .exchange import Exchange, Piece
 
@@ -146,7 +146,7 @@ def gather(value: Any) -> Any:
 def gather_in_turn(values: Sequence[Any]) -> Iterator[Any]:
     """Gathers each value while the GPU does the work that the caller has issued for the previous one."""
     group = require_group()
-    listed = [list({id(leaf): leaf for leaf in tree_leaves(value) if is_divided(leaf)}.values()) for value in values]
+    listed = [_list_divided(value) for value in values]
     pieces = [[_make_piece(tensor, len(group.shares)) for tensor in tensors] for tensors in listed]
     received = group.exchange.all_gather(pieces) if any(pieces) else itertools.repeat([])
     for value, tensors, by_rank in zip(values, listed, received):
@@ -154,8 +154,21 @@ def gather_in_turn(values: Sequence[Any]) -> Iterator[Any]:
         yield _replace_divided(value, wholes)
 
 
+def _is_flat(value: Any) -> bool:
+    """The operands of attention are flat. The GPU waits while they are handled, and a search of a tree is slow."""
+    return type(value) is tuple and all([each is None or isinstance(each, torch.Tensor) for each in value])
+
+
+def _list_divided(value: Any) -> list[Divided]:
+    leaves = value if _is_flat(value) else tree_leaves(value)
+    return list({id(leaf): leaf for leaf in leaves if is_divided(leaf)}.values())
+
+
 def _replace_divided(value: Any, wholes: dict[int, torch.Tensor]) -> Any:
-    return tree_map_only(Divided, lambda tensor: wholes.get(id(tensor), tensor.local), value)
+    def replace(leaf: Any) -> Any:
+        return wholes.get(id(leaf), leaf.local) if isinstance(leaf, Divided) else leaf
+
+    return tuple(map(replace, value)) if _is_flat(value) else tree_map(replace, value)
 
 
 def _make_piece(tensor: Divided, members: int) -> Piece:

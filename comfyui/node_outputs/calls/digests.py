@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import hashlib
 from typing import NamedTuple
 
 import torch
@@ -19,12 +18,14 @@ MAX_TOTAL_BYTES = 128 << 20
 
 
 def digest_tensor(tensor: torch.Tensor) -> str:
-    """Returns the SHA-256 of a tensor's dtype, shape and content."""
+    """Returns the BLAKE3 of a tensor's dtype, shape and content. A first step waits for that of a whole LoRA."""
+    from blake3 import blake3  # Only a ComfyUI that is too old for the switch lacks it.
+
     tensors = {"": tensor}
-    sha256 = hashlib.sha256(wire.encode_header(tensors, {})[0])
+    hasher = blake3(wire.encode_header(tensors, {})[0])
     for chunk in wire.iterate_data(tensors):
-        sha256.update(chunk)
-    return sha256.hexdigest()
+        hasher.update(chunk)
+    return str(hasher.hexdigest())
 
 
 class _Copy(NamedTuple):

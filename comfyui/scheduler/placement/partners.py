@@ -12,7 +12,7 @@ from __future__ import annotations
 import dataclasses
 
 from ...prompts import graph
-from ...prompts.plan import INPUT_NODE, NO_JOB, Cut, JobPlan, make_stand_in
+from ...prompts.plan import INPUT_NODE, NO_JOB, Cut, JobPlan, Plan, make_stand_in
 from ...sentences import join_gpus
 from .. import events
 from ..actions import Choice, Decision
@@ -184,7 +184,7 @@ def _start_job(state: State, running: Running, sampler: SharedSampler, partner: 
     elif child.is_idle:
         planned = state.find_job(running.item.plan, gpu, shares_steps=True) or NO_JOB
         held = list_held(running.item.plan, planned, state.held)
-        cut = _cut(planned, sampler.node, held) if planned.runs(sampler.node) else None
+        cut = _cut(running.item.plan, planned, sampler.node, held) if planned.runs(sampler.node) else None
         if cut is None or cut.missing:
             _drop_out(state, running, sampler.team, partner, Reason.NEEDS_LOCAL_DATA())
             return
@@ -199,13 +199,25 @@ def _start_job(state: State, running: Running, sampler: SharedSampler, partner: 
             jobs.drop(state, busy, "the running prompt needs its GPU")
 
 
-def _cut(plan: JobPlan, sampler: str, held: set[str]) -> Cut:
+def _cut(plan: Plan, job: JobPlan, sampler: str, held: set[str]) -> Cut:
     """Returns the job that builds one sampler's model, and gets all data from ComfyUI.
 
-    The other loaders do not run. They keep their models in the child's cache.
+    The other loaders and patches do not run. They stay in the child's cache, so that a later sampler's LoRA is neither
+    read nor merged again.
     """
     held = held - {sampler}
-    order = graph.ancestors(plan.child_prompt, [*plan.users_loaders, sampler], held.__contains__)
-    prompt = {node: make_stand_in(INPUT_NODE) if node in held else plan.child_prompt[node] for node in order}
-    missing = [node for node in order if node in plan.inputs and node not in held]
+    roots = [*job.users_loaders, *_list_patches(plan, job), sampler]
+    order = graph.ancestors(job.child_prompt, roots, held.__contains__)
+    prompt = {node: make_stand_in(INPUT_NODE) if node in held else job.child_prompt[node] for node in order}
+    missing = [node for node in order if node in job.inputs and node not in held]
     return Cut(prompt, [sampler], [node for node in order if node in held], missing)
+
+
+def _list_patches(plan: Plan, job: JobPlan) -> set[str]:
+    """Returns a job's nodes that return a model, and need no sampling and no data that ComfyUI must send."""
+    independent: set[str] = set()
+    for node in graph.ancestors(job.child_prompt, job.samplers):
+        sources = {source for source, _ in graph.links(job.child_prompt[node]).values()}
+        if sources <= independent and node not in job.inputs and node not in job.samplers:
+            independent.add(node)
+    return independent & {node for node, _ in plan.objects}

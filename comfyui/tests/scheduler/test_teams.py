@@ -238,8 +238,11 @@ class TwoSamplers(Script):
         self.tick()
         for _ in self.NAMES:
             self.make_ready()
-        second = sampler(seed=1, cfg=1.0, steps=2, latent_image=["sampler", 0])
-        nodes = self.prompt(1, sampler=sampler(seed=1, cfg=1.0, steps=2), second=second)
+        second = sampler(seed=1, cfg=1.0, steps=2, latent_image=["sampler", 0], model=["lora", 0])
+        first = sampler(seed=1, cfg=1.0, steps=2)
+        inputs = {"model": first["inputs"]["model"], "lora_name": "a.safetensors", "strength_model": 1.0}
+        lora = {"class_type": "LoraLoaderModelOnly", "inputs": inputs}
+        nodes = self.prompt(1, sampler=first, second=second, lora=lora)
         nodes["decode"]["inputs"]["samples"] = ["second", 0]
         self.take_prompt(nodes, "video", {})
         self.teams = dict(self.ask(events.PlacementAsked(), actions.Placed).teams)
@@ -273,6 +276,13 @@ class TwoSamplers(Script):
         later = self.list_jobs(Purpose.ROWS)[2:]
         self.assertEqual([job.cut.targets for job in later], [["second"]] * 2)
         self.assertEqual([self.ask_for("second", index).job for index in range(2)], later)
+
+    def test_the_first_samplers_job_keeps_the_second_ones_lora_in_the_childs_cache(self):
+        self.post(events.SharingBegan("sampler", self.team))
+        for job in self.list_jobs(Purpose.PRELOAD):
+            self.report(events.JobEnded(job.id))
+        cut = self.list_jobs(Purpose.ROWS)[0].cut
+        self.assertEqual((cut.targets, "lora" in cut.prompt, "second" in cut.prompt), (["sampler"], True, False))
 
     def test_low_ram_ends_no_child_between_the_samplers(self):
         self.post(events.SharingBegan("sampler", self.team))
