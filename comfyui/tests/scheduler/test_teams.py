@@ -239,10 +239,9 @@ class TwoSamplers(Script):
         for _ in self.NAMES:
             self.make_ready()
         second = sampler(seed=1, cfg=1.0, steps=2, latent_image=["sampler", 0], model=["lora", 0])
-        first = sampler(seed=1, cfg=1.0, steps=2)
-        inputs = {"model": first["inputs"]["model"], "lora_name": "a.safetensors", "strength_model": 1.0}
-        lora = {"class_type": "LoraLoaderModelOnly", "inputs": inputs}
-        nodes = self.prompt(1, sampler=first, second=second, lora=lora)
+        inputs = {"model": ["model", 0], "clip": ["clip", 0], "lora_name": "a", "strength_model": 1.0}
+        lora = {"class_type": "LoraLoader", "inputs": inputs}
+        nodes = self.prompt(1, sampler=sampler(seed=1, cfg=1.0, steps=2), second=second, lora=lora)
         nodes["decode"]["inputs"]["samples"] = ["second", 0]
         self.take_prompt(nodes, "video", {})
         self.teams = dict(self.ask(events.PlacementAsked(), actions.Placed).teams)
