@@ -51,16 +51,21 @@ def install() -> None:
 
 
 @contextlib.contextmanager
-def running(executor: Any, prompt: Prompt, on_drop: OnDrop | None = None) -> Iterator[Overlay | None]:
+def running(
+    executor: Any, prompt: Prompt, on_drop: OnDrop | None = None, before_planning: Callable[[], None] | None = None
+) -> Iterator[Overlay | None]:
     """Surrounds one call of the executor, which gets the user's prompt and runs the rewritten one, if there is one.
 
     With on_drop, ComfyUI runs the user's prompt with its own loaders if a pack's hook has edited it, or if the executor
     cannot be adapted. An error would otherwise end ComfyUI's only execution thread.
+
+    before_planning is called when the caches have the rewritten prompt's keys. It is the last chance to evict an
+    output, because the execution list then holds each cached input of the nodes that will run.
     """
     if not isinstance(prompt, Rewritten):
         yield None
         return
-    with contextlib.closing(Overlay(executor, prompt, on_drop)) as overlay:
+    with contextlib.closing(Overlay(executor, prompt, on_drop, before_planning)) as overlay:
         overlay.attach()
         yield overlay
 
@@ -85,11 +90,14 @@ async def announce(call: Callable[..., Awaitable[Any]], instance: Any, inputs: A
 class Overlay:
     """Connects one run of the executor to a rewritten prompt. Prompts in flight share the caches, so it can detach."""
 
-    def __init__(self, executor: Any, rewritten: Rewritten, on_drop: OnDrop | None) -> None:
+    def __init__(
+        self, executor: Any, rewritten: Rewritten, on_drop: OnDrop | None, before_planning: Callable[[], None] | None
+    ) -> None:
         self._executor = executor
         self._rewritten = rewritten
         self._original = rewritten.original
         self._on_drop = on_drop
+        self._before_planning = before_planning
         self._cleanup = contextlib.ExitStack()  # It undoes the changes of this prompt's own objects.
         self._attached = contextlib.ExitStack()  # It undoes the changes of the caches.
         self._is_closed = False
@@ -207,6 +215,8 @@ class Overlay:
             execution_list.dynprompt = self._private
             find_input = functools.partial(self._find_input, execution_list.get_cache)
             _override(self._cleanup, execution_list, "get_cache", find_input)
+            if self._before_planning is not None:
+                self._before_planning()
 
     def _find_input(self, get_cache: Callable[[str, str], Any], source: str, node: str) -> Any:
         """Returns the cache entry for the links of the user's prompt from source to node."""

@@ -259,8 +259,9 @@ class PromptExecutor:
             elif self.cache_type not in (CacheType.LRU, CacheType.RAM_PRESSURE):
                 cache.clean_unused()
         cached = [node_id for node_id in prompt if self.caches.outputs.get_local(node_id) is not None]
-        self.add_message(run, "execution_cached", {"nodes": cached, "prompt_id": prompt_id}, broadcast=False)
         walk = _Walk(self, run, dynprompt, extra_data)
+        walk.order.planned = {node_id: self.caches.outputs.get_local(node_id) for node_id in prompt}
+        self.add_message(run, "execution_cached", {"nodes": cached, "prompt_id": prompt_id}, broadcast=False)
         event, details = await self._run_outputs(walk, execute_outputs)
         run.success = event == "execution_success"
         self.add_message(run, event, {"prompt_id": prompt_id, **details}, broadcast=False)

@@ -90,6 +90,14 @@ class DirectChild(Worker, SharedRig):
         result = self.rig.run_queue([make_prompt(), prompt])[1]
         self.assertLess(measure_error(result.values, self.rig.alone.run(prompt).values), MAX_ROUNDING)
 
+    def test_a_job_does_not_get_the_input_that_an_earlier_one_has_changed(self):
+        for _ in range(2):
+            prompt = make_prompt(sampler=make_sampler("CountingSampler"))
+            result = self.comfyui.run(prompt, distorch_run_on=self.rig.helper)
+            self.assertEqual(result.local_steps, 0, self.read_log())
+            plain = self.rig.alone.run(make_prompt(sampler=make_sampler(seed=find_seed(prompt))))
+            self.assertLess(measure_error(result.values, plain.values + 1), MAX_ROUNDING)
+
     def test_the_tab_names_a_node_that_cannot_be_compared(self):
         for sampler, cause in (
             ("WordSampler", "uses the variable remembering.WORDS, which is too large"),

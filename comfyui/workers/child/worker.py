@@ -337,7 +337,7 @@ class Worker:
         self._server.prompt_queue.currently_running = {0: (0, name, job["original"])}
         extra_data = {**job["extra_data"], "client_id": "child", "preview_method": "none"}
         call = adapter.Execution(self._executor, prompt.original, name, extra_data, job["targets"])
-        with user_prompt.running(self._executor, prompt):
+        with user_prompt.running(self._executor, prompt, before_planning=self._prepare_cache):
             reported = adapter.execute(call)
         self._check_denial()
         for event, details in reported:
@@ -345,6 +345,17 @@ class Worker:
                 self._refuse(details["node_id"], "failed", details.get("exception_message", "interrupted"))
         if self._failure is None:
             self._return_outputs(job)
+
+    def _prepare_cache(self) -> None:
+        """Evicts the outputs that an earlier job has changed, and reports the nodes that stay cached."""
+        cache = self._executor.caches.outputs
+        if self._active_recorder is not None:
+            cached = self._active_recorder.begin_job(self._job, cache)
+        else:
+            cached = [node for node in self._job["prompt"] if cache.get_local(node) is not None]
+        if not cached:
+            self._settings.apply(self._job)
+        self.report({"type": "active", "id": self._job_id, "passed": cached})
 
     def _return_outputs(self, job: messages.JobRequest) -> None:
         for node, sockets in job["returned"].items():
@@ -386,11 +397,6 @@ class Worker:
     def _on_event(self, event: str, data: Any, sid: Any = None) -> None:
         if (recorder := self._active_recorder) is not None:
             recorder.watch.note_message(event, data)
-        if self._job_id and event == "execution_cached":
-            cached = recorder.begin_job(self._job, self._executor.caches.outputs) if recorder else data["nodes"]
-            if not cached:
-                self._settings.apply(self._job)
-            self.report({"type": "active", "id": self._job_id, "passed": list(cached)})
         if self._job_id and event == "executing" and isinstance(data, dict) and data.get("node"):
             self._check_denial()
             self._node = str(data.get("display_node")) if data["node"] not in self._job["prompt"] else data["node"]

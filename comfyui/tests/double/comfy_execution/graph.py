@@ -35,9 +35,11 @@ class ExecutionList:
         self.output_cache = output_cache
         self.staged_node_id = None
         self.entries = {}
+        self.planned = {}  # As in ComfyUI, an eviction after "execution_cached" does not make a node run again.
 
     def get_cache(self, from_node_id, to_node_id):
-        return self.entries.get(from_node_id) or self.output_cache.get_local(from_node_id)
+        held = self.entries.get(from_node_id) or self.planned.get(from_node_id)
+        return held or self.output_cache.get_local(from_node_id)
 
 
 class ExecutionBlocker:

@@ -97,6 +97,15 @@ class ThreadSampler(OffsetSampler):
         return 1.0
 
 
+class CountingSampler(nodes.KSampler):
+    """Counts its runs in its cached input, and adds that count to its result."""
+
+    def run(self, model, **inputs):
+        (latent,) = super().run(model, **inputs)
+        count = model.model_options["runs"] = model.model_options.get("runs", 0) + 1
+        return ({"samples": latent["samples"] + count},)
+
+
 class StoringSampler(nodes.KSampler):
     def run(self, **inputs):
         global last_latent
