@@ -20,6 +20,7 @@ import torch
 
 from ...node_outputs.calls import pack_code
 from ...prompts import graph, moves
+from ...prompts.gaps import PICKLE_ENDINGS
 from ...scheduler.options import Imports, Permissions
 from ..hardware import memory
 from ..planning import catalog, files
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
 
 ANSWER_SECONDS = 600.0  # The agent has this long to verify files.
 LEGACY_FOLDERS = {"unet": "diffusion_models", "clip": "text_encoders"}  # ComfyUI still accepts these names.
-PICKLE_EMBEDDINGS = (".pt", *guest.PICKLE_EXTENSIONS)  # ComfyUI appends the first one to the name in a text.
+PICKLE_EMBEDDINGS = (".pt", *PICKLE_ENDINGS)  # ComfyUI appends the first one to the name in a text.
 
 
 class Gate:
@@ -199,7 +200,7 @@ class Gate:
         shutil.rmtree(self._embeddings_folder, ignore_errors=True)
         for name, (path, digest) in embeddings.items():
             guest.check_embedding_file(name, path)
-            is_pickle = path.lower().endswith(guest.PICKLE_EXTENSIONS)
+            is_pickle = path.lower().endswith(PICKLE_ENDINGS)
             endings = PICKLE_EMBEDDINGS if is_pickle else (guest.EMBEDDING_EXTENSION,)
             ending = "" if name.lower().endswith(endings) else endings[0]
             target = os.path.join(self._embeddings_folder, name + ending)

@@ -14,6 +14,7 @@ import tempfile
 
 from ...cluster.endpoint.remote_files import is_safe_name
 from ...prompts import graph
+from ...prompts.gaps import PICKLE_ENDINGS
 from ..protocol import guest
 from ..protocol.guest import Refused
 
@@ -45,7 +46,7 @@ class Paths:
 
     def _choose_path(self, name: str, content: str) -> str:
         base = _read_base_name(name)
-        if not is_safe_name(base, guest.FILE_EXTENSIONS + guest.PICKLE_EXTENSIONS) or WINDOWS_DEVICE.match(base):
+        if not is_safe_name(base, guest.FILE_EXTENSIONS + PICKLE_ENDINGS) or WINDOWS_DEVICE.match(base):
             raise Refused(f"{name} is no valid name for a file on every system. Rename it")
         folder = os.path.join(self._folder, graph.digest([base, content])[:32])
         os.makedirs(folder, exist_ok=True)

@@ -14,6 +14,7 @@ import torch
 
 from ...comfy_internals.host import values
 from ...node_outputs.outputs import pack_files
+from ...prompts.gaps import PICKLE_ENDINGS
 from ..protocol import guest
 from ..protocol.guest import Refused
 
@@ -36,7 +37,7 @@ class Pickles:
 
     def allow(self, name: str, path: str, digest: str) -> None:
         """Lets the job load a path, if that is a converted file or one of this PC's pickle files."""
-        endings = guest.list_extensions(guest.OWN) if digest.startswith(guest.OWN) else guest.PICKLE_EXTENSIONS
+        endings = guest.list_extensions(guest.OWN) if digest.startswith(guest.OWN) else PICKLE_ENDINGS
         if not path.lower().endswith(endings):
             return
         version = tuple(map(int, torch.__version__.split(".")[:2]))

@@ -18,6 +18,7 @@ import torch
 
 from ...comfy_internals.host import file_stamps
 from ...node_outputs.outputs import pack_files
+from ...prompts.gaps import LOCAL_ENDINGS, PICKLE_ENDINGS
 from ...prompts.guests import MAX_CONVERTED_BYTES
 from ..protocol import guest, payload
 
@@ -55,7 +56,7 @@ class Conversions:
         _check_sizes([each[0] for each in versions if each not in kept and _is_read(each[0], each[0] in of_packs)])
         results = {each: kept.get(each) or _convert(each[0], each[0] in of_packs) for each in versions}
         # An ONNX file's stamp does not cover its external weights. pack_files caches the hash of each such file.
-        reusable = (each for each in results if not each[0].lower().endswith(guest.LOCAL_EXTENSIONS))
+        reusable = (each for each in results if not each[0].lower().endswith(LOCAL_ENDINGS))
         digests = {**digests, **{each: results[each].digest for each in reusable}}
         self._digests = dict(list(digests.items())[-guest.MAX_FILES :])
         return {path: converted for (path, _), converted in results.items()}
@@ -70,7 +71,7 @@ def _check_sizes(paths: list[str]) -> None:
 
 def _is_read(path: str, is_of_pack: bool) -> bool:
     """Returns whether this PC tries to convert a file."""
-    is_pickle = path.lower().endswith(guest.PICKLE_EXTENSIONS)
+    is_pickle = path.lower().endswith(PICKLE_ENDINGS)
     return is_pickle and not (is_of_pack and os.path.getsize(path) > MAX_CONVERTED_BYTES)
 
 

@@ -4,7 +4,8 @@
 """What a PC may ask of a guest on another PC. The sender follows these rules, and the guest enforces them.
 check_report has the rules for the other direction.
 
-The guest loads this file before it imports PyTorch, so it imports only the standard library.
+The guest loads this file before it imports PyTorch, outside its package. So its top level imports only the standard
+library.
 """
 
 from __future__ import annotations
@@ -20,12 +21,10 @@ from typing import Any
 PROTOCOL_VERSION = 10
 NODES_FILE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "guest_nodes.txt")
 FILE_EXTENSIONS = (".safetensors", ".sft", ".gguf")
-PICKLE_EXTENSIONS = (".bin", ".ckpt", ".pt", ".pth")
-LOCAL_EXTENSIONS = (".onnx", ".pkl", ".pt2")
 # A job may name a pickle file only if its digest has one of these prefixes. No such file travels.
 OFFERED = "offer:"  # The guest's own PC has it in a model folder.
 CONVERTED = "converted:"  # The sender has read it, and the job's input with this digest has its content as plain data.
-OWN = "own:"  # The guest's own PC must have the same content. This also allows LOCAL_EXTENSIONS, and needs all nodes.
+OWN = "own:"  # The guest's own PC must have the same content. This also allows LOCAL_ENDINGS, and needs all nodes.
 EMBEDDING_EXTENSION = ".safetensors"  # ComfyUI reads every other embedding as a pickle.
 MAX_EMBEDDING_BYTES = 16 << 20  # A guest copies each one for each job.
 MAX_NODES = 1000  # This limit and the next three apply to each job.
@@ -151,7 +150,9 @@ def check_embedding_name(name: str) -> None:
 
 
 def check_embedding_file(name: str, path: str) -> None:
-    if not path.lower().endswith((EMBEDDING_EXTENSION, *PICKLE_EXTENSIONS)):
+    from ...prompts.gaps import PICKLE_ENDINGS
+
+    if not path.lower().endswith((EMBEDDING_EXTENSION, *PICKLE_ENDINGS)):
         raise Refused(f"the embedding {name} is no safetensors or PyTorch file. Convert it")
     if os.path.getsize(path) > MAX_EMBEDDING_BYTES:
         raise Refused(f"the embedding {name} has more than {MAX_EMBEDDING_BYTES >> 20} MiB")
@@ -230,11 +231,13 @@ def _check_files(files: dict[str, Any], embeddings: dict[str, Any], inputs: Cont
 
 def list_extensions(digest: str) -> tuple[str, ...]:
     """Returns the endings that a file with a digest may have."""
+    from ...prompts.gaps import LOCAL_ENDINGS, PICKLE_ENDINGS
+
     if digest.startswith(CONVERTED):
-        return PICKLE_EXTENSIONS
+        return PICKLE_ENDINGS
     if digest.startswith(OWN):
-        return PICKLE_EXTENSIONS + LOCAL_EXTENSIONS
-    return FILE_EXTENSIONS + PICKLE_EXTENSIONS if digest.startswith(OFFERED) else FILE_EXTENSIONS
+        return PICKLE_ENDINGS + LOCAL_ENDINGS
+    return FILE_EXTENSIONS + PICKLE_ENDINGS if digest.startswith(OFFERED) else FILE_EXTENSIONS
 
 
 def _check_digest(value: Any) -> None:
