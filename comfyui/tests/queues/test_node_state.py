@@ -92,7 +92,7 @@ class DirectChild(Worker, SharedRig):
 
     def test_a_job_does_not_get_the_input_that_an_earlier_one_has_changed(self):
         for _ in range(2):
-            prompt = make_prompt(sampler=make_sampler("CountingSampler"))
+            prompt = make_prompt(sampler=make_sampler("TallyingSampler"))
             result = self.comfyui.run(prompt, distorch_run_on=self.rig.helper)
             self.assertEqual(result.local_steps, 0, self.read_log())
             plain = self.rig.alone.run(make_prompt(sampler=make_sampler(seed=find_seed(prompt))))

@@ -97,7 +97,7 @@ class ThreadSampler(OffsetSampler):
         return 1.0
 
 
-class CountingSampler(nodes.KSampler):
+class TallyingSampler(nodes.KSampler):
     """Counts its runs in its cached input, and adds that count to its result."""
 
     def run(self, model, **inputs):

@@ -182,7 +182,7 @@ class NodeOutputs(Case):
         def looped(g):
             begin = g.add("BeginLoop", samples=g.load().make_latent())
             latent = g.sample(latent=[begin[0], 1])
-            return g.decode(g.add("EndLoop", flow=begin, model=g.model, **g.texts, samples=latent))
+            return g.decode(g.add("CloseLoop", flow=begin, model=g.model, **g.texts, samples=latent))
 
         first = self.assert_stays(looped, r"BeginLoop\) begins a loop")
         second = self.assert_stays(lambda g: g.load().render("ExpandingSampler"), r"ExpandingSampler\) expands")

@@ -388,7 +388,7 @@ def BeginLoop(samples: LATENT):
 
 
 @node(LATENT)
-def EndLoop(flow: FLOW_CONTROL, model: MODEL, positive: CONDITIONING, negative: CONDITIONING, samples: LATENT):
+def CloseLoop(flow: FLOW_CONTROL, model: MODEL, positive: CONDITIONING, negative: CONDITIONING, samples: LATENT):
     return ExpandingSampler(model, positive, negative, samples, 1)
 
 
