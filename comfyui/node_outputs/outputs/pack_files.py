@@ -57,11 +57,20 @@ def list_models(folder: str) -> Iterator[str]:
         is_new = (real := os.path.realpath(path)) not in seen
         seen.add(real)
         subfolders[:] = [name for name in subfolders if is_new and name not in SKIPPED_FOLDERS and name[0] != "."]
-        is_model = path != folder and _is_model_directory(names)
+        is_model = path != folder and _has_model_and_config(names)
         yield from (os.path.join(path, name) for name in names if is_model or MODEL_FILE.fullmatch(name))
 
 
-def _is_model_directory(names: list[str]) -> bool:
+def is_model_directory(folder: str) -> bool:
+    return os.path.isfile(os.path.join(folder, CONFIG_FILE)) and _has_model_and_config(_list_entries(folder))
+
+
+def list_folder(folder: str) -> list[str]:
+    """Returns the paths of a folder's entries, or [] if it cannot be listed."""
+    return [os.path.join(folder, name) for name in _list_entries(folder)]
+
+
+def _has_model_and_config(names: list[str]) -> bool:
     return CONFIG_FILE in names and any(map(MODEL_FILE.fullmatch, names))
 
 
@@ -77,7 +86,7 @@ def _has_fingerprint(path: str, root: str) -> bool:
         return True
     folder = path if os.path.isdir(path) else os.path.dirname(path)
     is_model = os.path.isfile(path) and MODEL_FILE.fullmatch(os.path.basename(path)) is not None
-    return is_model or os.path.normpath(folder) != os.path.normpath(root) and _is_model_directory(_list_entries(folder))
+    return is_model or os.path.normpath(folder) != os.path.normpath(root) and is_model_directory(folder)
 
 
 def _read_fingerprint(path: str) -> tuple[int, ...]:
@@ -136,13 +145,14 @@ class UsedFiles:
         self._readable: dict[str, str] = {}  # The result of list_readable, by the paths with resolved folders.
 
     def list_readable(self) -> list[str]:
-        """Keeps the result for note_folder, because a job's thread may not list all folders."""
-        if not hasattr(sys, "monitoring"):  # Before Python 3.12, nothing shows which of them native code has read.
-            return []
+        """Returns the files that Landlock may allow. It keeps them for note_folder, whose thread may not list all.
+
+        It returns [] before Python 3.12, which hides some native calls. Without Landlock, they stay readable.
+        """
         paths = [path for _, folder in self._roots for path in list_models(folder) if os.access(path, os.R_OK)]
         folders = {folder: os.path.realpath(folder) for folder in set(map(os.path.dirname, paths))}
         self._readable = {os.path.join(folders[os.path.dirname(path)], os.path.basename(path)): path for path in paths}
-        return paths
+        return paths if hasattr(sys, "monitoring") else []
 
     def note_folder(self, folder: str, is_opened: bool) -> None:
         """Notes the readable files below a folder, because native code may read them unseen.

@@ -28,7 +28,7 @@ from comfyui.node_outputs.outputs import pack_files
 from comfyui.workers.child import native_calls, node_watch
 
 if not has_monitoring:
-    native_calls.TOOL_IDS = ()
+    del sys.monitoring
 libc = ctypes.CDLL(None)
 kept = []
 
@@ -40,8 +40,13 @@ def make_builtin(name, function):
     create = ctypes.PYFUNCTYPE(ctypes.py_object, *[ctypes.c_void_p] * 3)(("PyCFunction_NewEx", ctypes.pythonapi))
     return create(definition, None, None)
 
+library = types.ModuleType("library")
+library.models = types.ModuleType("library.models")
+library.models.Whisper = type("Whisper", (), {"__init__": make_builtin(b"__init__", lambda path: None)})
 names = {
     "libc": libc,
+    "library": library,
+    "models": os.path.join(root, "models"),
     "folder": os.path.join(root, "files"),
     "work": confinement.work_folder(os.path.join(root, "scratch")),
     "imread": make_builtin(b"imread", lambda path: None),
@@ -65,7 +70,7 @@ for source in sources:
             except confinement.Denied:
                 pass
     results.append([[*activity.read, *activity.named], activity.denied])
-folder_paths.models_dir = names["models"] = os.path.join(root, "models")
+folder_paths.models_dir = names["models"]
 watch._is_supplied = lambda path: False  # From here on it is a guest.
 for source in guests_sources:
     watch.used_files = pack_files.UsedFiles([pack], allows_models=True)
@@ -83,6 +88,7 @@ READS = (
     "for each in [resize, imread]: each(os.path.join(folder, 'old.png') if each is imread else 1)",
     "imread(settings['path'])",
     "imread(config.path)",
+    "path = folder + '/old.png'; library.models.Whisper(path)",
     "os.path.exists(folder + '/old.png')",
     "os.path.getsize(folder + '/old.png')",
     "os.stat(os.path.join(folder, 'old.png'))",
@@ -120,6 +126,7 @@ HIDDEN_WRITE = "libc.openat(-100, os.fsencode(folder + '/old.png'), os.O_WRONLY)
 OPUS = ["Models/opus", "Models/opus/config.json", "Models/opus/model.bin", "Models/opus/vocabulary.txt"]
 FOLDER_USES = {  # Each has the names whose fingerprints a guest then reports.
     "path = models + '/opus'; Translator(path)": OPUS,
+    "path = models + '/opus'; library.models.Whisper(path)": OPUS,
     "os.path.isdir(models + '/opus')": OPUS,
     "os.path.realpath(models + '/plain')": [],
     "path = models + '/plain'; resize([1, 2])": [],
@@ -146,7 +153,7 @@ class WithProfiler(unittest.TestCase):
         for name in ("opus/config.json", "opus/model.bin", "opus/vocabulary.txt", "plain/model.bin"):
             (root / "models" / name).parent.mkdir(parents=True, exist_ok=True)
             (root / "models" / name).write_bytes(b"1")
-        actions = [*cls.READS, *SEARCHES, *cls.WRITES, *HARMLESS, HIDDEN_WRITE, NAMED_WRITE]
+        actions = [*cls.READS, *SEARCHES, *cls.WRITES, *HARMLESS, HIDDEN_WRITE, NAMED_WRITE, *cls.FOLDER_USES]
         setup = {
             "root": str(root),
             "path": [str(root), *sys.path],
@@ -157,7 +164,9 @@ class WithProfiler(unittest.TestCase):
         command = [sys.executable, "-B", "-c", CHILD]
         child = subprocess.run(command, input=json.dumps(setup), capture_output=True, text=True, check=False)
         assert child.returncode == 0, child.stderr
-        cls.results = dict(zip([*actions, *cls.FOLDER_USES], json.loads(child.stdout), strict=True))
+        results = json.loads(child.stdout)
+        cls.results = dict(zip(actions, results[: len(actions)], strict=True))
+        cls.guests_results = dict(zip(cls.FOLDER_USES, results[len(actions) :], strict=True))
 
     def test_each_look_at_a_file_is_a_read(self):
         for actions, name in ((self.READS, "old.png"), (SEARCHES, "new.png")):
@@ -170,7 +179,14 @@ class WithProfiler(unittest.TestCase):
     def test_a_guest_reports_the_files_of_a_folder_that_native_code_may_read(self):
         for action, names in self.FOLDER_USES.items():
             with self.subTest(action):
-                self.assertEqual(self.results[action][0], names)
+                self.assertEqual(self.guests_results[action][0], names)
+
+    def test_a_child_stamps_the_files_of_a_folder_that_native_code_may_read(self):
+        for action, names in self.FOLDER_USES.items():
+            with self.subTest(action):
+                files = sorted(filter(os.path.isfile, self.results[action][0]))
+                expected = (self.folder.parent / name.lower() for name in names)
+                self.assertEqual(files, [str(path) for path in expected if path.is_file()])
 
     def test_a_native_write_is_denied_and_named(self):
         for action in self.WRITES:

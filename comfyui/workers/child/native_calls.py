@@ -5,7 +5,8 @@
 
 A call into a native library with a path counts as an access to that path. Python 3.12 and later report each call with
 its first argument (sys.monitoring). Older versions report only the calls of built-in functions, without arguments
-(sys.setprofile). So the paths among the caller's variables count too.
+(sys.setprofile). So the paths among the caller's variables count too. Those versions report no call of a native class,
+so a function that names one is taken to read the paths that it has when it returns.
 """
 
 from __future__ import annotations
@@ -83,6 +84,7 @@ class NativeCalls:
         self._is_watching = False
         self._seen: set[tuple[str, str]] = set()  # The functions and paths that the running node has used.
         self._repeats: collections.Counter[tuple[int, int]] = collections.Counter()  # By code id and offset.
+        self._class_users: dict[types.CodeType, bool] = {}  # A cache for _names_native_class.
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
@@ -147,6 +149,9 @@ class NativeCalls:
         elif event == "return":
             if frame.f_code is os.path.join.__code__:
                 self._thread.joined = id(frame.f_back), value
+            elif self._may_have_called_class(frame):
+                for path in filter(_may_be_local_file, self._list_texts(frame)):
+                    self._listener.note_native_read(frame, os.path.abspath(path))
         elif event == "call":
             caller = frame.f_back
             if caller and provenance.find_file_origin(caller.f_code.co_filename) == provenance.PACK:
@@ -155,6 +160,19 @@ class NativeCalls:
                     self._inspect(caller, Callee.OTHER, code.co_name, frame.f_locals.get(code.co_varnames[0]))
         elif self._thread.pending:
             self._check_errno(frame)
+
+    def _may_have_called_class(self, frame: types.FrameType) -> bool:
+        """Returns whether a returning function of a pack or a library names a native class, up to MAX_REPEATS times."""
+        code = frame.f_code
+        if code not in self._class_users:
+            is_caller = provenance.find_file_origin(code.co_filename) in LIBRARY_CALLERS
+            is_function = frame.f_locals is not frame.f_globals
+            self._class_users[code] = is_caller and is_function and _names_native_class(frame)
+        if not self._class_users[code]:
+            return False
+        site = id(code), frame.f_lasti
+        self._repeats[site] += 1
+        return self._repeats[site] <= MAX_REPEATS
 
     def _inspect(self, frame: types.FrameType, kind: Callee, name: str, first: Any) -> None:
         site = id(frame.f_code), frame.f_lasti
@@ -239,6 +257,21 @@ def classify(callee: Any) -> tuple[Callee, str]:
         return Callee.OTHER, name
     is_from_ctypes = any(base.__name__ == "CFuncPtr" for base in kind.__mro__)
     return Callee.NATIVE if is_from_ctypes or not _is_standard(package) else Callee.STANDARD, name
+
+
+def _names_native_class(frame: types.FrameType) -> bool:
+    """Searches a function's variables, and the members of its modules that it names, as in library.models.Whisper."""
+    names = frame.f_code.co_names
+    pending = [*frame.f_locals.values(), *map(frame.f_globals.get, names)]
+    seen = set()
+    while pending:
+        value = pending.pop()
+        if issubclass(type(value), types.ModuleType) and id(value) not in seen:
+            seen.add(id(value))
+            pending += map(_read_members(value).get, names)
+        elif issubclass(type(value), type) and classify(value)[0] is Callee.NATIVE:
+            return True
+    return False
 
 
 def _find_module(callee: Any) -> object:

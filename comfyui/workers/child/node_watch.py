@@ -154,8 +154,8 @@ class NodeWatch:
             self._note_file(activity, path, is_of_pack=True)
 
     def note_native_folder(self, frame: types.FrameType, path: str) -> None:
-        if self.used_files and self._node_activity and self._is_called_by_pack(frame):
-            self.used_files.note_folder(path, is_opened=True)
+        if (activity := self._node_activity) and self._is_called_by_pack(frame):
+            self._note_folder(activity, path, is_opened=True)
 
     def note_native_write(self, frame: types.FrameType, path: str) -> None:
         """Raises the confinement's error outside the writable folders, as a write by Python code does."""
@@ -257,12 +257,20 @@ class NodeWatch:
         """Most folders count only by their existence, because resolving a path asks about each of its ancestors."""
         if os.path.isdir(path):
             self._note_read(activity, file_stamps.name_existence(path))
-            if is_of_pack and self.used_files:
-                self.used_files.note_folder(path, is_opened=False)
+            if is_of_pack:
+                self._note_folder(activity, path, is_opened=False)
         elif not path.endswith(SOURCE_ENDINGS):
             if is_of_pack and self._is_unverified(path):
                 self._note_unverified_path(activity, path)
             self._note_read(activity, path)
+
+    def _note_folder(self, activity: Activity, folder: str, is_opened: bool) -> None:
+        """Notes the files of a model directory, or of a folder that native code has got. It may read them unseen."""
+        if self.used_files:
+            self.used_files.note_folder(folder, is_opened)
+        elif is_opened or pack_files.is_model_directory(folder):
+            for path in (folder, *filter(os.path.isfile, pack_files.list_folder(folder))):
+                self._note_read(activity, path)
 
     def _note_unverified_path(self, activity: Activity, path: str) -> None:
         if not (name := self.used_files.note(path) if self.used_files else ""):
