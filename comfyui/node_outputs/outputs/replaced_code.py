@@ -1,7 +1,10 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Lists the functions of ComfyUI and PyTorch that node packs have replaced in this process, and PyTorch's settings."""
+"""Lists the functions of ComfyUI and PyTorch that node packs have replaced in this process, and PyTorch's settings.
+
+A pack's object counts like a function, because it may stand in for one, or for a module such as torch.
+"""
 
 from __future__ import annotations
 
@@ -21,11 +24,12 @@ from ...prompts import graph
 from ..calls import model_state, pack_code
 from . import torch_settings
 
-SEARCHED_MODULES = ("comfy.", "comfy_extras.", "torch.nn.functional", "torch.nn.modules.")
+FUNCTIONAL = "torch.nn.functional"  # Packs also put a library's function there, such as a quantised attention kernel.
+SEARCHED_MODULES = ("comfy.", "comfy_extras.", FUNCTIONAL, "torch.nn.modules.")
 # These choose devices or read files. Packs that a child never imports replace them too.
 IGNORED = ("comfy.model_management.", "torch.load")
 SETTING_PREFIX = "PyTorch's setting "  # Of a label.
-PACK_FOLDER = re.compile(r"custom_nodes[\\/]([^\\/]+)")
+PACK_FOLDER = re.compile(r"(?:custom_nodes|site-packages)[\\/]([^\\/]+)")
 MAX_NAME_CHARACTERS = 100  # Of a function or a pack that another PC names.
 CODE_TYPES = (types.FunctionType, types.MethodType, staticmethod, classmethod, functools.partial, type)
 
@@ -63,15 +67,14 @@ class ReplacedCode:
         search = self._searches[owner] = _Search(values, {}, {})
         for name, value in list(members.items()):
             label = f"{owner}.{name}"
-            if (
-                not issubclass(type(value), CODE_TYPES)
-                or label.startswith(IGNORED)
-                or name.lower().startswith("progress")
-            ):
+            is_code = issubclass(type(value), CODE_TYPES)
+            if not is_code and provenance.find_origin(type(value)) != provenance.PACK:
                 continue
-            if isinstance(value, type) and value.__module__ == owner:
+            if label.startswith(IGNORED) or name.lower().startswith("progress"):
+                continue
+            if is_code and isinstance(value, type) and value.__module__ == owner:
                 search.classes[label] = value
-            elif description := _describe(value):
+            elif description := _describe(value if is_code else type(value), includes_libraries=owner == FUNCTIONAL):
                 search.replaced[label] = description
         return search
 
@@ -103,13 +106,17 @@ def explain_differences(own: Mapping[str, str], other: Mapping[str, str]) -> dic
     return causes
 
 
-def _describe(code: Any) -> str:
+def _describe(code: Any, includes_libraries: bool) -> str:
     """Returns a digest of the packs' layers of a function with the name of one such pack, or "" if it has none.
 
     The digest covers their files and their plain values, which a guest must not reveal.
     """
     function = code.__func__ if isinstance(code, (staticmethod, classmethod)) else code
-    layers = list(filter(_is_of_pack, provenance.unwrap(pack_code.remove_wrappers(function))))
+    layers = [
+        layer
+        for layer in provenance.unwrap(pack_code.remove_wrappers(function))
+        if _is_of_pack(layer) or includes_libraries and provenance.find_origin(layer) == provenance.LIBRARY
+    ]
     if not layers:
         return ""
     file = provenance.find_file(layers[0])

@@ -3,7 +3,8 @@
 
 """Finds the variables that the executed code of one node names, and digests each one before it is first read.
 
-A pack's code is followed line by line. ComfyUI's own code only has constants, so a function counts as a whole.
+A pack's code is followed line by line. ComfyUI's own code only has constants and the objects that packs have put into
+its modules, so a function counts as a whole.
 """
 
 from __future__ import annotations
@@ -258,8 +259,10 @@ class Accesses:
     ) -> None:
         for name in loaded | stored.keys():
             value = labels.read(owner, name)
-            is_module = issubclass(type(value), types.ModuleType)
-            is_counted = content.is_constant(value) if labels.is_of_comfyui(label) else not is_module
+            if labels.is_of_comfyui(label):
+                is_counted = content.is_constant(value) or self._program.modules.is_pack_object(value)
+            else:
+                is_counted = not issubclass(type(value), types.ModuleType)
             if is_counted and not (name.startswith("__") and name.endswith("__")):
                 variable = self._note_variable(labels.join(label, name), owner, name, name in loaded)
                 is_keyed = line.keyed.get(name, False) and not line.always_sets_entry

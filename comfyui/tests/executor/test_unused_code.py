@@ -112,6 +112,25 @@ class Differences(unittest.TestCase):
             self.assertIn(f"comfy.samplers.calc_cond_batch, which the node pack Tiles has replaced {place}", cause)
         self.assertFalse(replaced_code.explain_differences(own, self.describe("tiles", b"def hook():\r\n return 1")))
 
+    def test_a_packs_object_in_the_place_of_a_module_counts(self):
+        pack = types.ModuleType("noise")
+        pack.__file__ = "/custom_nodes/Noise/noise.py"
+        self.enterContext(mock.patch.dict(sys.modules, noise=pack))
+        exec("class Hijack:\n def __getattr__(self, name): raise RuntimeError", vars(pack))
+        stock = replaced_code.ReplacedCode().describe()
+        with mock.patch.object(comfy.samplers, "torch", pack.Hijack(), create=True):
+            (cause,) = replaced_code.explain_differences(replaced_code.ReplacedCode().describe(), stock).values()
+        self.assertIn("comfy.samplers.torch, which the node pack Noise has replaced only in ComfyUI", cause)
+
+    def test_a_librarys_kernel_counts_in_pytorch_but_not_as_an_import_of_comfyui(self):
+        library = {}
+        exec(compile("def sageattn(): pass", "/site-packages/sageattention/core.py", "exec"), library)
+        stock = replaced_code.ReplacedCode().describe()
+        self.enterContext(mock.patch.object(comfy.samplers, "sageattn", library["sageattn"], create=True))
+        with mock.patch.object(torch.nn.functional, "scaled_dot_product_attention", library["sageattn"]):
+            (cause,) = replaced_code.explain_differences(replaced_code.ReplacedCode().describe(), stock).values()
+        self.assertRegex(cause, "scaled_dot_product_attention, .* sageattention has replaced only in ComfyUI")
+
     def test_a_worker_traces_its_nodes_only_if_a_function_differs(self):
         own = self.describe("Tiles", b"def hook():\n return 1")
         other = self.describe("Tiles", b"def hook():\n return 2")

@@ -352,6 +352,18 @@ class Variables(unittest.TestCase):
                 self.assertEqual(causes, ["", "", "os:environ.STYLE"])
                 self.assertTrue(usage.needs_restart(causes[-1]))
 
+    def test_a_packs_object_in_a_module_of_comfyui_is_a_variable(self):
+        sampling = {"__name__": "comfy.k_diffusion.sampling", "__file__": "sampling.py"}
+        exec("def sample(): return torch.randn_like()", sampling)
+        self.load("""
+            class Hijack:
+                def __init__(self): self.generator = random.Random(1)
+                def randn_like(self): return self.generator.random()
+            def run(self, text): text()
+        """)
+        sampling["torch"] = self.child.Hijack()
+        self.assertEqual(self.serve(sampling["sample"]), "changed comfy.k_diffusion.sampling.torch")
+
     def test_comfyui_needs_the_ram_for_the_cache_that_the_childs_model_has_used(self):
         model = {"__name__": "comfy.ldm.model", "__file__": "model.py"}
         exec("def select_prefix_cache(self, key, cache_bytes, device, options): pass", model)
