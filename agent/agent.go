@@ -8,7 +8,7 @@
 // Agent connects five subsystems, each with its own state and locks: internal/modelfiles finds,
 // hashes and copies checkpoints, internal/rates measures device speeds, internal/kerneltrials knows
 // the usable fused kernels, internal/loader loads and frees stages as plans change, and internal/guest
-// runs the processes of direct jobs.
+// runs the processes of jobs.
 //
 // The commands and tests import this package. It must not import the coordinator or placement: an
 // agent executes a plan or reports why it cannot, and makes no placement decisions. Run owns every

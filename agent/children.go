@@ -16,7 +16,7 @@ import (
 // childReportTimeout is how long a client's report of a child is valid. The node pack repeats it at least every 5 s.
 const childReportTimeout = 15 * time.Second
 
-// localChild is the latest report of a direct child that a ComfyUI of this PC has started on one device. The zero
+// localChild is the latest report of a child that a ComfyUI of this PC has started on one device. The zero
 // value has no child. Any goroutine may use it.
 type localChild struct {
 	mu         sync.Mutex
@@ -81,7 +81,7 @@ type childService struct {
 	agent *Agent
 }
 
-// ReportChildren records the direct children of a client on this PC.
+// ReportChildren records the child workers of a client on this PC.
 func (s *childService) ReportChildren(
 	ctx context.Context, req *pb.ReportChildrenRequest,
 ) (*pb.ReportChildrenResponse, error) {

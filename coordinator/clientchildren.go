@@ -21,7 +21,7 @@ import (
 // childReportTimeout is how long ReportChildren waits for the agents.
 const childReportTimeout = 3 * time.Second
 
-// ReportChildren passes the direct children of the client of OnBehalf to the agents on that client's machine. Its
+// ReportChildren passes the child workers of the client of OnBehalf to the agents on that client's machine. Its
 // argument tells by GPU UUID whether the child there has a job. Nothing is stored, so the client repeats the call. It
 // succeeds only if an agent has accepted each child. Errors are *GuestError or gRPC's.
 func (c *Coordinator) ReportChildren(ctx context.Context, isWorking map[string]bool) error {

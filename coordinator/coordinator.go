@@ -68,7 +68,7 @@ type Config struct {
 	IdentifyFiles func(ctx context.Context, address, node string, req *pb.IdentifyFilesRequest) (*pb.IdentifyFilesResponse, error)
 	// CheckFiles asks an agent which files its guest children would find.
 	CheckFiles func(ctx context.Context, address, node string, req *pb.CheckFilesRequest) (*pb.CheckFilesResponse, error)
-	// ListOfferedFiles asks an agent which of its model files a client's direct jobs may name.
+	// ListOfferedFiles asks an agent which of its model files a client's jobs may name.
 	ListOfferedFiles func(
 		ctx context.Context, address, node string, req *pb.ListOfferedFilesRequest,
 	) (*pb.ListOfferedFilesResponse, error)

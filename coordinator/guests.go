@@ -25,7 +25,7 @@ import (
 // guestStartTimeout is how long an agent may take to end an earlier guest child and to start the next one.
 const guestStartTimeout = 20 * time.Second
 
-// GuestError is the refusal of a request for direct jobs. Its code is one of the HTTPS endpoint.
+// GuestError is the refusal of a request for jobs. Its code is one of the HTTPS endpoint.
 type GuestError struct {
 	Code    string
 	Message string
@@ -34,7 +34,7 @@ type GuestError struct {
 
 func (e *GuestError) Error() string { return e.Message }
 
-// DirectJobsOf returns whether a node runs a client's direct jobs: accepted, not_allowed or no_comfyui. It returns ""
+// DirectJobsOf returns whether a node runs a client's jobs: accepted, not_allowed or no_comfyui. It returns ""
 // for an agent that speaks another protocol.
 func DirectJobsOf(n *pb.NodeRecord, client string) string {
 	switch jobs := n.GetDirectJobs(); {

@@ -14,7 +14,7 @@ import (
 // maxOfferedNames limits the names of a request, as a guest child limits the files of a job.
 const maxOfferedNames = 256
 
-// ListOfferedFiles returns the model files of a node that the direct jobs of the client of OnBehalf may name. If there
+// ListOfferedFiles returns the model files of a node that the jobs of the client of OnBehalf may name. If there
 // are names, it returns only those files, with their ids. Errors are *GuestError or gRPC's.
 func (c *Coordinator) ListOfferedFiles(ctx context.Context, node string, names []string) ([]*pb.OfferedFile, error) {
 	st, id, err := c.readWithNode(ctx, node)

@@ -13,7 +13,7 @@ import (
 )
 
 // An opaque file is a safetensors or GGUF file whose layers this build cannot interpret, such as one with a newer
-// quantisation. ComfyUI may read it, so direct jobs can have it copied. For every other purpose it is Skipped.
+// quantisation. ComfyUI may read it, so jobs can have it copied. For every other purpose it is Skipped.
 
 // describeOpaque returns the entry of a file that describe has refused with an error, or nil if it is no opaque file.
 func describeOpaque(f file, stamp Stamp, refusal error) *Entry {

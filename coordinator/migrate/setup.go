@@ -5,7 +5,7 @@ package migrate
 
 import "encoding/json/v2"
 
-// SetupState returns the setup's state file in its current form. The release e9ab25c stored the answer about direct
+// SetupState returns the setup's state file in its current form. The release e9ab25c stored the answer about
 // jobs without its cluster, which is that of the data directory.
 //
 // It is no step of [Directory], because the setup reads its file before it starts a process that migrates the

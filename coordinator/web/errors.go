@@ -44,7 +44,7 @@ const (
 	CodeDeadline        Code = "deadline"
 	CodeInternal        Code = "internal"
 
-	CodeNotAllowed      Code = "not_allowed"      // a node's owner has not allowed the client's direct jobs
+	CodeNotAllowed      Code = "not_allowed"      // a node's owner has not allowed the client's jobs
 	CodeNoComfyUI       Code = "no_comfyui"       // a node cannot start a guest child
 	CodeOldAgent        Code = "old_agent"        // a node speaks another protocol
 	CodeFileUnavailable Code = "file_unavailable" // a file cannot be supplied to a node

@@ -35,7 +35,7 @@ func (s *Server) guestRoutes() []route {
 	}
 }
 
-// guestControl is the part of Control that serves direct jobs.
+// guestControl is the part of Control that serves jobs.
 type guestControl interface {
 	OpenGuest(ctx context.Context, node, device string) (io.ReadWriter, error)
 	OpenStandbyGuest(ctx context.Context, node, device string) (io.ReadWriter, error)

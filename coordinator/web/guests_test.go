@@ -97,7 +97,7 @@ func (r *rig) upgrade(node, subject string) (net.Conn, *bufio.Reader, int) {
 	return conn, reader, res.StatusCode
 }
 
-// guestAnswers gets the documented answers of the routes of direct jobs.
+// guestAnswers gets the documented answers of the routes of jobs.
 func (r *rig) guestAnswers() {
 	for node, want := range map[string]int{
 		"a": 101, "not_allowed": 403, "gone": 404, "no_comfyui": 409, "old_agent": 409, "busy": 429, "paused": 503,

@@ -377,7 +377,7 @@ paths:
     parameters:
       - {$ref: "#/components/parameters/Name"}
     get:
-      summary: Start a guest child for direct jobs, and turn the connection into its stream. Scope run.
+      summary: Start a guest child for jobs, and turn the connection into its stream. Scope run.
       parameters:
         - {name: device, in: query, required: true, schema: {type: string}, description: "the device's name, such as cuda:0"}
         - {name: Upgrade, in: header, required: true, schema: {enum: [distorch-child/1]}}
@@ -413,7 +413,7 @@ paths:
     parameters:
       - {$ref: "#/components/parameters/Name"}
     post:
-      summary: Have files of the client's PC hashed, and copied to a node for direct jobs. Repeat it until they are ready. Scope deploy.
+      summary: Have files of the client's PC hashed, and copied to a node for jobs. Repeat it until they are ready. Scope deploy.
       requestBody:
         required: true
         content:
@@ -465,7 +465,7 @@ paths:
     parameters:
       - {$ref: "#/components/parameters/Name"}
     post:
-      summary: List the files in a node's model folders that this client's direct jobs may name. Scope run.
+      summary: List the files in a node's model folders that this client's jobs may name. Scope run.
       requestBody:
         required: true
         content:
@@ -800,7 +800,7 @@ paths:
         "413": {$ref: "#/components/responses/TooLarge"}
   /v1/client/children:
     put:
-      summary: Tell the agents on this client's machine about its direct children, for 15 s. Scope run.
+      summary: Tell the agents on this client's machine about its child workers, for 15 s. Scope run.
       requestBody:
         required: true
         content:
@@ -2542,7 +2542,7 @@ components:
         quarantines: {type: array, items: {type: string}, description: the reasons}
         condition: {enum: [unreachable, paused, gpu_unused, other_protocol], description: why it cannot help although it is registered}
         problems: {type: array, items: {$ref: "#/components/schemas/Finding"}, description: worst first}
-        direct_jobs: {enum: [accepted, not_allowed, no_comfyui], description: "whether it runs the direct jobs of any client; absent while it is missing or measuring"}
+        direct_jobs: {enum: [accepted, not_allowed, no_comfyui], description: "whether it runs the jobs of any client; absent while it is missing or measuring"}
     MachineDevice:
       type: object
       required: [name, model, kind, in_ram, deployments]
@@ -2558,7 +2558,7 @@ components:
         utilisation: {type: number, minimum: 0, maximum: 1, description: the part of the last 10 s spent computing forwards; absent if unknown}
         deployments: {type: array, items: {type: string}, description: that compute on it}
         child:
-          description: The process that computes a client's direct jobs on it. An older agent reports none.
+          description: The process that computes a client's jobs on it. An older agent reports none.
           type: object
           required: [client, working]
           additionalProperties: false
@@ -2753,9 +2753,9 @@ components:
         coordinator_host: {type: string, description: "the host name, if the node runs in the process of the answering coordinator"}
         condition: {type: string, description: "why the node cannot help: unreachable, paused, gpu_unused or other_protocol"}
         version: {type: string, description: the version of its agent}
-        direct_jobs: {enum: [accepted, not_allowed, no_comfyui], description: "whether it runs the direct jobs of the calling client; absent for an older agent"}
+        direct_jobs: {enum: [accepted, not_allowed, no_comfyui], description: "whether it runs the jobs of the calling client; absent for an older agent"}
         confines_guests: {type: boolean, description: "its system can limit the native reads of a guest child"}
-        allows_all_nodes: {type: boolean, description: "its owner lets direct jobs use the nodes of all installed packs"}
+        allows_all_nodes: {type: boolean, description: "its owner lets jobs use the nodes of all installed packs"}
         link:
           description: Its network, once that has been measured.
           type: object

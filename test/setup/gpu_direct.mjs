@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// What `make test-household` requires of direct jobs, and the scenes about attic's consent and its guest.
+// What `make test-household` requires of jobs, and the scenes about attic's consent and its guest.
 
 import assert from "node:assert/strict";
 import { readdirSync } from "node:fs";
@@ -33,7 +33,7 @@ export async function checkDirectImages(household, results) {
   };
   const chosen = await run({ distorch_run_on: helper });
   const line = `this prompt was sampled on ${helper}, which may round`;
-  await poll("Run on to use the direct child", () => den.readLog().includes(line), 5000);
+  await poll("Run on to use the child", () => den.readLog().includes(line), 5000);
   const own = await run({ distorch_check: [] });
   const { problem, rows } = den.call("/distorch/workflow-check");
   assert.equal(problem, "");

@@ -80,7 +80,7 @@ export async function onePC(paired) {
     const { results } = await runWatchedQueue(household, 8);
     const served = countServed(results);
     assert.ok(served >= 2, `${helper} served only ${served} of 8`);
-    assert.ok(findWorker()?.hasWeights, "no direct child has weights on the other GPU");
+    assert.ok(findWorker()?.hasWeights, "no child has weights on the other GPU");
     assert.equal(pc.findChild(), undefined, "a child has opened ComfyUI's GPU");
     await checkDirectImages(household, results);
     const ownLoader = await checkOwnLoaderAndPreviews(household);

@@ -17,7 +17,7 @@ const (
 	directEngine      = "comfyui" // in a prompt's history
 )
 
-// TestPortableDirectQueue has a direct child serve queues in one PC. testdata/two_gpus.py pretends that the CPU is two GPUs.
+// TestPortableDirectQueue has a child serve queues in one PC. testdata/two_gpus.py pretends that the CPU is two GPUs.
 func TestPortableDirectQueue(t *testing.T) {
 	_, checkout, python := findPortable(t)
 	base := t.TempDir()
@@ -125,7 +125,7 @@ func (c comfyUI) useSecondGPU() {
 	})
 }
 
-// runDirectQueue queues one prompt for each wanted image, and returns how many of them a direct child has served.
+// runDirectQueue queues one prompt for each wanted image, and returns how many of them a child has served.
 func (c comfyUI) runDirectQueue(sampler string, want [][]byte) (served int) {
 	ids := make([]string, len(want))
 	for seed := range ids {

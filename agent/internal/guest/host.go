@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-// Package guest runs guest children. A guest child is a process with this PC's own ComfyUI that computes the direct jobs
+// Package guest runs guest children. A guest child is a process with this PC's own ComfyUI that computes the jobs
 // of a client on another PC. docs/reference/endpoint.md describes its stream.
 //
 // The package checks the owner's consent, starts and ends the processes, and relays their frames. The child validates
@@ -111,11 +111,11 @@ type Host struct {
 // NewHost deletes the scratch folders that an earlier process has left, and the kernels of a withdrawn consent.
 func NewHost(cfg Config) *Host {
 	if err := os.RemoveAll(cfg.Dir); err != nil {
-		cfg.Log.Warn("cannot delete the scratch folders of earlier direct jobs", "error", err)
+		cfg.Log.Warn("cannot delete the scratch folders of earlier jobs", "error", err)
 	}
 	if !cfg.AllowsAllNodes {
 		if err := os.RemoveAll(cfg.KernelsDir); err != nil {
-			cfg.Log.Warn("cannot delete the kernels that direct jobs have compiled; delete that folder", "error", err)
+			cfg.Log.Warn("cannot delete the kernels that jobs have compiled; delete that folder", "error", err)
 		}
 	}
 	return &Host{cfg: cfg, children: map[string]*session{}, paused: map[string]bool{}, vacated: make(chan struct{})}
@@ -125,7 +125,7 @@ func NewHost(cfg Config) *Host {
 func (h *Host) CheckConsent(client string) error {
 	switch {
 	case len(h.cfg.Command) == 0:
-		return &Error{NoComfyUI, fmt.Sprintf(`%s has no ComfyUI for direct jobs; click "Install ComfyUI" there, `+
+		return &Error{NoComfyUI, fmt.Sprintf(`%s has no ComfyUI that can run jobs; click "Install ComfyUI" there, `+
 			"or set its agent.direct_jobs.comfyui", h.cfg.NodeName)}
 	case client == "" || !slices.Contains(h.cfg.Clients, client):
 		return &Error{NotAllowed, fmt.Sprintf(`%s does not allow jobs from the client %.80q; click "Allow ComfyUI jobs" `+

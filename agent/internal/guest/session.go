@@ -81,7 +81,7 @@ func (h *Host) Serve(ctx context.Context, stream Stream) error {
 		if running.Err() != nil {
 			return &Error{Busy, context.Cause(running).Error()}
 		}
-		return &Error{NoComfyUI, fmt.Sprintf("%s cannot start its ComfyUI for direct jobs: %v; start ComfyUI there once, "+
+		return &Error{NoComfyUI, fmt.Sprintf("%s cannot start its ComfyUI for jobs: %v; start ComfyUI there once, "+
 			"or correct agent.direct_jobs.command", h.cfg.NodeName, err)}
 	}
 	defer p.stdout.Close()

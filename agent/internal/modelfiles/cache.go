@@ -113,7 +113,7 @@ func (m *Manager) DeleteCopies(ctx context.Context, model string) ([]*pb.CachedC
 		return nil, nil
 	}
 	if copies[0].InUse {
-		return nil, errors.New("a deployment or a direct job there uses it; first unload ComfyUI's models and execution cache, or run `distorch undeploy` with a name from `distorch deployments`")
+		return nil, errors.New("a deployment or a job there uses it; first unload ComfyUI's models and execution cache, or run `distorch undeploy` with a name from `distorch deployments`")
 	}
 	m.background.abort(model)
 	defer m.withdrawDeleted(ctx)

@@ -19,7 +19,7 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// Direct jobs name a file by its digest, which is the id of its chunk checksums. Unlike the content id, that covers
+// Jobs name a file by its digest, which is the id of its chunk checksums. Unlike the content id, that covers
 // every byte, including the header.
 
 // Identify describes files of this node's model folders as they are now, and has them hashed next. It compares the

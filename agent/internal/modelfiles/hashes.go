@@ -62,7 +62,7 @@ type fileState struct {
 	onDemand    bool      // see catalog.Entry.HashOnDemand
 	requested   bool      // a client has asked for the file's header
 	wasActive   bool      // its hashing began while a plan used it
-	isAwaited   bool      // a direct job waits for its digest
+	isAwaited   bool      // a job waits for its digest
 
 	partial content.Partial // owned by HashFiles
 }

@@ -123,7 +123,7 @@ func (c *hashIndex) beginHashing(s *fileState) (isActive bool) {
 	return s.wasActive
 }
 
-// isActive reports whether a plan or a direct job waits for a file's hashes.
+// isActive reports whether a plan or a job waits for a file's hashes.
 func (c *hashIndex) isActive(s *fileState) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()

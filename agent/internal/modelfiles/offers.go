@@ -15,7 +15,7 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// A direct job can name a file that only this node has. No copy of it exists that could differ, so its id covers the
+// A job can name a file that only this node has. No copy of it exists that could differ, so its id covers the
 // file's path, size, times and inode instead of its content. The job therefore does not wait for a hash.
 
 const (

@@ -28,15 +28,15 @@ func withOwnComfyUI(ctx context.Context, cfg *config.Config, log *slog.Logger) *
 	wanted, err := recipe.Parse(jobs.ComfyUI, jobs.Packs)
 	if err == nil {
 		installed, err = pytorch.EnsureComfyUI(ctx, wanted, pytorch.ReportSteps(func(step string) {
-			log.Info("preparing the ComfyUI for direct jobs", "step", step)
+			log.Info("preparing the ComfyUI for jobs", "step", step)
 		}))
 	}
 	if err != nil {
-		log.Error("cannot install the ComfyUI for direct jobs; the next start of the agent tries again", "error", err)
+		log.Error("cannot install the ComfyUI for jobs; the next start of the agent tries again", "error", err)
 		return cfg
 	}
 	for _, sentence := range slices.Sorted(maps.Values(installed.Skipped)) {
-		log.Warn("direct jobs lack a node pack", "cause", sentence)
+		log.Warn("jobs lack a node pack", "cause", sentence)
 	}
 	return useComfyUI(*cfg, installed)
 }

@@ -252,17 +252,17 @@ type Agent struct {
 
 // DirectJobs configures the jobs that other PCs run with this PC's ComfyUI.
 type DirectJobs struct {
-	// Program and arguments that start a guest child, which runs direct jobs with this PC's ComfyUI. In a
+	// Program and arguments that start a guest child, which runs jobs with this PC's ComfyUI. In a
 	// variable, it may be a JSON array. If empty, none runs. `distorch setup` sets it on a sharing PC.
 	Command []string `mapstructure:"command"`
-	// Release of ComfyUI, such as 0.50.0, that runs direct jobs instead of `command`. If it is missing, the agent
+	// Release of ComfyUI, such as 0.50.0, that runs jobs instead of `command`. If it is missing, the agent
 	// installs it with PyTorch in ~/distorch-python before it starts. "Install ComfyUI" sets it.
 	ComfyUI string `mapstructure:"comfyui"`
 	// Node packs for that ComfyUI, each as `https://HOST/OWNER/REPOSITORY@COMMIT` or as the Registry's
 	// `ID@VERSION#DIGEST`. A git submodule follows its pack as `;FOLDER=https://HOST/OWNER/REPOSITORY@COMMIT`.
 	// Jobs may use their nodes. A pack can run any code here. "Add node packs" sets it.
 	Packs []string `mapstructure:"packs"`
-	// Names of the clients that may send direct jobs to this node. If empty, the node takes no queued prompts.
+	// Names of the clients that may send jobs to this node. If empty, the node takes no queued prompts.
 	// The button "Allow ComfyUI jobs" sets it.
 	Clients []string `mapstructure:"clients"`
 	// Let those clients' jobs use the nodes of all installed packs, and compilers. Anyone who can use their

@@ -29,7 +29,7 @@ import (
 // stopTimeout is how long a child may take to exit before it is killed.
 const stopTimeout = 10 * time.Second
 
-// jobClientsKey is the setting that holds the consent to direct jobs.
+// jobClientsKey is the setting that holds the consent to jobs.
 const jobClientsKey = "agent.direct_jobs.clients"
 
 // allNodesKey is the setting that holds the consent to all installed nodes.
@@ -59,7 +59,7 @@ func (s *localSystem) specifyChild(ctx context.Context, stored storedState) chil
 	return spec
 }
 
-// listJobSettings returns a sharing PC's settings for direct jobs. distorch's own ComfyUI precedes the owner's.
+// listJobSettings returns a sharing PC's settings for jobs. distorch's own ComfyUI precedes the owner's.
 func (s *localSystem) listJobSettings(spec childSpec) map[string]string {
 	settings := map[string]string{}
 	if own := pytorch.InspectComfyUI(); own.ID() == spec.recipeID {

@@ -19,7 +19,7 @@ import (
 	"github.com/distorch/distorch/transport/identity"
 )
 
-// The settings that choose the ComfyUI of direct jobs.
+// The settings that choose the ComfyUI of jobs.
 const (
 	jobCommandKey = "agent.direct_jobs.command"
 	jobVersionKey = "agent.direct_jobs.comfyui"
@@ -29,7 +29,7 @@ const (
 // DefaultClient is the name of the first PC's ComfyUI after a setup by clicks.
 const DefaultClient = clientName
 
-// choosesComfyUI reports whether a setting of the user names the ComfyUI or the clients of direct jobs. A consent on
+// choosesComfyUI reports whether a setting of the user names the ComfyUI or the clients of jobs. A consent on
 // the screen names the paired PC, so it must not extend to other clients.
 func (o Options) choosesComfyUI() bool {
 	return slices.ContainsFunc([]string{jobCommandKey, jobVersionKey, jobPacksKey, jobClientsKey}, o.isConfigured)

@@ -160,7 +160,7 @@ func (m *manager) describe(isPage bool) screen.Screen {
 	return flow.Describe(f)
 }
 
-// storeConsent records an answer about direct jobs. The supervisor restarts the child with it. It requires m.mu.
+// storeConsent records an answer about jobs. The supervisor restarts the child with it. It requires m.mu.
 func (m *manager) storeConsent(id string) error {
 	switch id {
 	case flow.AllowJobs:

@@ -33,11 +33,11 @@ type ComfyUI struct {
 	Dir     string              `json:"comfyui"`
 	Folders map[string][]string `json:"folders"` // by kind
 	URL     string              `json:"comfyui_url"`
-	// GuestCommand starts a guest child. It is empty for a node pack without direct jobs.
+	// GuestCommand starts a guest child. It is empty for a node pack that has no guests.
 	GuestCommand []string `json:"guest_command,omitempty"`
 }
 
-// canRunJobs reports whether a ComfyUI, which may be nil, can run direct jobs.
+// canRunJobs reports whether a ComfyUI, which may be nil, can run jobs.
 func (c *ComfyUI) canRunJobs() bool { return c != nil && len(c.GuestCommand) > 0 }
 
 // storedState is the content of stateFile. The node pack reads its role before the first click.
@@ -50,7 +50,7 @@ type storedState struct {
 	ComfyUI    *ComfyUI  `json:"comfyui,omitempty"`    // for a start at login
 	// IsSinglePC is true from "Use this PC's GPUs" until another PC has joined.
 	IsSinglePC bool `json:"single_pc,omitempty"`
-	// JobConsent is the answer to whether the first PC may send direct jobs. It ends with the pairing.
+	// JobConsent is the answer to whether the first PC may send jobs. It ends with the pairing.
 	JobConsent flow.Consent `json:"job_consent,omitempty"`
 	// AllowsAllNodes is the separate consent to all installed nodes. It ends with JobConsent.
 	AllowsAllNodes bool `json:"allows_all_nodes,omitempty"`

@@ -27,7 +27,7 @@ type childSpec struct {
 	comfyUI *ComfyUI
 	address string // empty: the configured one
 	build   int64  // modification time of the program's copy, in Unix nanoseconds
-	// allowsJobs is true if the first PC's ComfyUI may send direct jobs.
+	// allowsJobs is true if the first PC's ComfyUI may send jobs.
 	allowsJobs bool
 	// allowsAllNodes is true if those jobs may have the nodes of all installed packs.
 	allowsAllNodes bool

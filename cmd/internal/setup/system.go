@@ -36,7 +36,7 @@ type system interface {
 	hasLoopbackCluster() bool
 	// findNetworkSetting returns flow.Facts.NetworkSetting.
 	findNetworkSetting() string
-	// hasJobSetting reports whether the user has set the clients of direct jobs.
+	// hasJobSetting reports whether the user has set the clients of jobs.
 	hasJobSetting() bool
 	// readAllNodesSetting returns the user's own setting for the consent to all installed nodes.
 	readAllNodesSetting() (isAllowed, isSet bool)

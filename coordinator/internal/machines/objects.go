@@ -82,7 +82,7 @@ type Device struct {
 	Child       *Child   `json:"child,omitempty"`
 }
 
-// Child is the process that computes a client's direct jobs on a device. The cluster knows nothing of their content.
+// Child is the process that computes a client's jobs on a device. The cluster knows nothing of their content.
 type Child struct {
 	Client    string `json:"client"`
 	IsWorking bool   `json:"working"`

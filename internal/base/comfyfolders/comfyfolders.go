@@ -36,7 +36,7 @@ func Kinds() []string {
 	return []string{"diffusion_models", "checkpoints", "text_encoders", "vae", "clip_vision", "controlnet", "model_patches", "upscale_models", "latent_upscale_models", LoRAs}
 }
 
-// ForDirectJobs returns the folders of ComfyUI's other models. No loader of distorch offers their files, but direct
+// ForDirectJobs returns the folders of ComfyUI's other models. No loader of distorch offers their files, but
 // jobs have them copied.
 func ForDirectJobs() []string {
 	return []string{

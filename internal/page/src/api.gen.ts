@@ -746,7 +746,7 @@ export type Machine = {
   /** with stages or offloaded blocks on it */
   deployments: Array<string>;
   devices: Array<MachineDevice>;
-  /** whether it runs the direct jobs of any client; absent while it is missing or measuring */
+  /** whether it runs the jobs of any client; absent while it is missing or measuring */
   direct_jobs?: "accepted" | "not_allowed" | "no_comfyui";
   engine?: string;
   /** its GPUs, such as 2 × RTX 4090, or CPU only */
@@ -774,7 +774,7 @@ export type Machine = {
 };
 
 export type MachineDevice = {
-  /** The process that computes a client's direct jobs on it. An older agent reports none. */
+  /** The process that computes a client's jobs on it. An older agent reports none. */
   child?: {
     client: string;
     /** it has a job */
@@ -846,7 +846,7 @@ export type Model = {
 
 export type Node = {
   address: string;
-  /** its owner lets direct jobs use the nodes of all installed packs */
+  /** its owner lets jobs use the nodes of all installed packs */
   allows_all_nodes?: boolean;
   /** the further memory that Windows can commit now, if the calling client has reported the node as one of its own machine */
   committable_bytes?: number;
@@ -879,7 +879,7 @@ export type Node = {
     /** the GPU's identity in every program; its number may differ */
     uuid?: string;
   }>;
-  /** whether it runs the direct jobs of the calling client; absent for an older agent */
+  /** whether it runs the jobs of the calling client; absent for an older agent */
   direct_jobs?: "accepted" | "not_allowed" | "no_comfyui";
   id: string;
   /** Its network, once that has been measured. */

@@ -2329,7 +2329,7 @@ type ModelRecord struct {
 	// list, deflated.
 	PackedPatches        []byte `protobuf:"bytes,13,opt,name=packed_patches,json=packedPatches,proto3" json:"packed_patches,omitempty"`
 	PrefersInt8Attention bool   `protobuf:"varint,520,opt,name=prefers_int8_attention,json=prefersInt8Attention,proto3" json:"prefers_int8_attention,omitempty"` // the file asks for 8-bit attention in most blocks
-	IsOpaque             bool   `protobuf:"varint,971,opt,name=is_opaque,json=isOpaque,proto3" json:"is_opaque,omitempty"`                                       // the agent cannot interpret the file, so only a direct job can use it, by its digest
+	IsOpaque             bool   `protobuf:"varint,971,opt,name=is_opaque,json=isOpaque,proto3" json:"is_opaque,omitempty"`                                       // the agent cannot interpret the file, so only a job can use it, by its digest
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }

@@ -3862,7 +3862,7 @@ func (x *DeviceUsage) GetChild() *Child {
 	return nil
 }
 
-// Child is a process that computes a client's direct jobs on one device, with ComfyUI's own code.
+// Child is a process that computes a client's jobs on one device, with ComfyUI's own code.
 type Child struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Client        string                 `protobuf:"bytes,1,opt,name=client,proto3" json:"client,omitempty"`    // name, as a coordinator has authenticated it

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""A node pack that makes the PC seem to have two NVIDIA GPUs. ComfyUI and its direct child compute on the CPU.
+"""A node pack that makes the PC seem to have two NVIDIA GPUs. ComfyUI and its child compute on the CPU.
 
 The simulated GPUs of the Linux tests need a CUDA build of PyTorch, which PyPI does not have for Windows.
 """

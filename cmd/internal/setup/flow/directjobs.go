@@ -5,7 +5,7 @@ package flow
 
 import "github.com/distorch/distorch/cmd/internal/setup/screen"
 
-// Consent is the owner's answer to the question about direct jobs. It is empty until the owner has answered.
+// Consent is the owner's answer to the question about jobs. It is empty until the owner has answered.
 type Consent string
 
 // The answers.
@@ -20,14 +20,14 @@ const (
 	allNodesWarning    = "Anyone who can use the other PC's ComfyUI may be able to run any code here, and read your files."
 )
 
-// describeJobs returns what the consent to direct jobs allows.
+// describeJobs returns what the consent to jobs allows.
 func describeJobs(f Facts) string {
 	return "With ComfyUI jobs, " + nameFirstPC(f) + " may run ComfyUI's own nodes on this PC, " +
 		"which then computes as ComfyUI does. It can list and load the model files in this PC's shared folders, " +
 		"including pickle files such as .ckpt."
 }
 
-// offerDirectJobs adds the question about direct jobs to a sharing PC's screen, or a checkbox once it is answered.
+// offerDirectJobs adds the question about jobs to a sharing PC's screen, or a checkbox once it is answered.
 func offerDirectJobs(s screen.Screen, f Facts) screen.Screen {
 	if !f.CanRunJobs {
 		return s

@@ -169,7 +169,7 @@ type Facts struct {
 	// NetworkSetting names a setting of the user that opens a port of a single PC nevertheless.
 	NetworkSetting string
 
-	// CanRunJobs is true if this PC's ComfyUI can run direct jobs, and no setting of the user decides for whom.
+	// CanRunJobs is true if this PC's ComfyUI can run jobs, and no setting of the user decides for whom.
 	CanRunJobs bool
 	JobConsent Consent
 	// AllowsAllNodes is the separate consent to the nodes of all installed packs.

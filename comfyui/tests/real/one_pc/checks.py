@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The checks of direct jobs on one PC. They share one ComfyUI."""
+"""The checks of jobs on one PC. They share one ComfyUI."""
 
 import argparse
 import unittest

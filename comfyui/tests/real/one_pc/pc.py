@@ -110,7 +110,7 @@ class PC:
         return {child.pid for child in process_tree.list_children(self.comfy.process.popen.pid)}
 
     def read_child_usage(self):
-        """Returns the pc.Usage of the direct child, or None."""
+        """Returns the pc.Usage of the child, or None."""
         return next((usage for usage in self.gpus.usages().values() if usage.ram and usage.gpus[1]), None)
 
     def make_prompt(self, patch=lambda g, model: model, seed=None, sampler="euler", file="model"):
@@ -136,7 +136,7 @@ class PC:
         return runs
 
     def find_engine(self, run):
-        """Returns "comfyui" for a direct job, "agent", or "" if ComfyUI has sampled a prompt itself."""
+        """Returns "comfyui" for a job, "agent", or "" if ComfyUI has sampled a prompt itself."""
         samplers = self.comfy.get(f"/history/{run.id}")[run.id].get("distorch", {}).get("samplers") or {}
         listed = samplers.values() if isinstance(samplers, dict) else samplers
         return next((sampler["engine"] for sampler in listed if sampler["route"] != "here"), "")

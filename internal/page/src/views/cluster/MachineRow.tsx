@@ -149,7 +149,7 @@ function stateLabel(machine: Machine): string {
   return state === "draining" && machine.deployments.length > 0 ? "Draining" : STATES[state].label;
 }
 
-/** Returns the devices whose child process has a direct job. */
+/** Returns the devices whose child process has a job. */
 function listJobDevices(machine: Machine): MachineDevice[] {
   return machine.devices.filter((device) => device.child?.working);
 }
@@ -205,7 +205,7 @@ function Now({ machine }: { machine: Machine }) {
   );
 }
 
-/** Names the GPUs and the clients of a machine's direct jobs. */
+/** Names the GPUs and the clients of a machine's jobs. */
 function Jobs({ devices }: { devices: MachineDevice[] }) {
   return (
     <>
