@@ -212,8 +212,11 @@ test("a PC without ComfyUI gets one with a click, and a node pack with its owner
   assert.equal(await countServed(den, 3, makeDampedWorkflow), 0);
   assert.match(JSON.stringify(den.call("/distorch/sidebar").view), /Add node packs/);
 
+  const ownModel = (number) => join(attic.home, `distorch-python/.distorch/comfyui/${number}/ComfyUI/models/face.onnx`);
+  writeFileSync(ownModel(1), "the owner's copy");
   await click(attic, "Add node packs");
   await click(attic, "Install and allow these packs");
   await see(attic, "ready", "the node packs that you have added");
+  assert.equal(readFileSync(ownModel(2), "utf8"), "the owner's copy");
   await serveQueue(t, den, makeDampedWorkflow);
 });

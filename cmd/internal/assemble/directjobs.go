@@ -45,7 +45,7 @@ func withOwnComfyUI(ctx context.Context, cfg *config.Config, log *slog.Logger) *
 // owner's consent, so their nodes are allowed.
 func useComfyUI(cfg config.Config, installed pytorch.ComfyUI) *config.Config {
 	jobs := &cfg.Agent.DirectJobs
-	jobs.Command = installed.GuestCommand(!jobs.AllNodes)
+	jobs.Command = installed.GuestCommand(!jobs.AllNodes, cfg.Models.ComfyUI)
 	jobs.AllNodes = jobs.AllNodes || installed.HasPacks()
 	return &cfg
 }

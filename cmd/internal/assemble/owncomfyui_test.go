@@ -4,6 +4,8 @@
 package assemble
 
 import (
+	"os"
+	"path/filepath"
 	"slices"
 	"testing"
 
@@ -29,6 +31,26 @@ func TestOwnComfyUIAllowsOnlyItsPacks(t *testing.T) {
 		got := useComfyUI(cfg, c.installed).Agent.DirectJobs
 		if got.AllNodes != c.wantAllNodes || slices.Contains(got.Command, "--only-packs") == c.hasAllNodes {
 			t.Errorf("%s: got %+v", name, got)
+		}
+	}
+}
+
+func TestOwnComfyUISharesTheOwnersModels(t *testing.T) {
+	t.Parallel()
+	portable := t.TempDir()
+	models := filepath.Join(portable, "ComfyUI", "models")
+	if err := os.MkdirAll(models, 0o755); err != nil {
+		t.Fatal(err)
+	}
+	for folder, want := range map[string]string{portable: models, filepath.Dir(models): models, t.TempDir(): "", "": ""} {
+		var cfg config.Config
+		cfg.Models.ComfyUI = folder
+		command, got := useComfyUI(cfg, pytorch.ComfyUI{}).Agent.DirectJobs.Command, ""
+		if i := slices.Index(command, "--models"); i >= 0 {
+			got = command[i+1]
+		}
+		if got != want {
+			t.Errorf("models.comfyui %q gives the command %q", folder, command)
 		}
 	}
 }

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 
 GUEST_FLAG = "--guest"
 ONLY_PACKS_FLAG = "--only-packs"  # After FILE, it narrows the consent to all installed nodes to those of node packs.
+MODELS_FLAG = "--models"  # After FILE, it names a folder that takes the place of this ComfyUI's folder models.
 PR_SET_PDEATHSIG = 1
 MAX_OOM_SCORE = 1000
 IMPORT_NICENESS = 4  # a higher one would starve the import on a busy PC
@@ -114,6 +115,8 @@ def read_guest_setup(channel: Any, rules: Any, incoming: IO[bytes], offer_path: 
     rules.check_hello(hello)
     guest_setup = load_module("distorch_guest_setup", "workers", "child", "guest_setup.py")
     setup = guest_setup.build(offer_path, host, load_confinement().work_folder(host["scratch"]))
+    if MODELS_FLAG in sys.argv:
+        guest_setup.replace_models_folder(setup, sys.argv[sys.argv.index(MODELS_FLAG) + 1])
     guest_setup.apply_hello(setup, hello, rules.PRECISION_FLAGS)
     if setup["gpu"]:
         load_module("distorch_gpu_choice", "workers", "protocol", "gpu_choice.py").select(setup["gpu"], os.environ)

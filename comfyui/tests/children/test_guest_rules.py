@@ -205,6 +205,14 @@ class Setup(unittest.TestCase):
         host = {"gpu": None, "scratch": folder, "secret_files": [], "allows_all_nodes": True, "kernel_cache": "/own"}
         self.assertEqual(guest_setup.build(offer, host, folder)["kernel_cache"], "/own")
 
+    def test_distorchs_own_comfyui_uses_its_owners_models(self):
+        own, owners = os.path.abspath("own"), os.path.abspath("owners")
+        in_pack = os.path.join(own, "custom_nodes", "pack", "models")
+        setup = {"path": [own], "flags": {}, "owners_models": {"sams": [os.path.join(own, "models", "sams"), in_pack]}}
+        guest_setup.replace_models_folder(setup, owners)
+        self.assertEqual(setup["flags"], {"models_directory": owners})
+        self.assertEqual(setup["owners_models"], {"sams": [os.path.join(owners, "sams"), in_pack]})
+
     def test_another_makers_gpu_keeps_its_own_kernels(self):
         for kind, expected in (("cuda", {"fp16_vae", "use_sage_attention"}), ("mps", {"fp16_vae"})):
             setup = {"flags": {}, "gpu": {"kind": kind}}

@@ -47,6 +47,14 @@ def build(offer_path: str, host: Mapping[str, Any], work_folder: str) -> dict[st
     return setup
 
 
+def replace_models_folder(setup: dict[str, Any], folder: str) -> None:
+    """Has the packs of distorch's own ComfyUI find their models in the folder of the owner's ComfyUI."""
+    own = os.path.join(setup["path"][0], "models", "")
+    setup["flags"]["models_directory"] = folder
+    for paths in setup["owners_models"].values():
+        paths[:] = [os.path.join(folder, path.removeprefix(own)) if path.startswith(own) else path for path in paths]
+
+
 def _holds_any(folder: str, paths: Sequence[str]) -> bool:
     prefix = os.path.join(os.path.realpath(folder), "")
     return any(os.path.join(os.path.realpath(path), "").startswith(prefix) for path in paths)

@@ -75,12 +75,18 @@ func (c ComfyUI) HasPacks() bool { return len(c.Packs) > len(c.Skipped) }
 func (c ComfyUI) HasCurrentPack() bool { return c.OwnPackDigest == digestOwnPack() }
 
 // GuestCommand returns the value of agent.direct_jobs.command. With allowsOnlyPacks, the consent to all installed
-// nodes does not extend to ComfyUI's nodes that run text as code.
-func (c ComfyUI) GuestCommand(allowsOnlyPacks bool) []string {
+// nodes does not extend to ComfyUI's nodes that run text as code. ownersComfyUI is the folder of the owner's ComfyUI,
+// in whose folder models the packs then find their files, or "".
+func (c ComfyUI) GuestCommand(allowsOnlyPacks bool, ownersComfyUI string) []string {
 	program := filepath.Join(c.packFolder(recipe.OwnPack), "lookahead", "child", "program.py")
 	command := []string{pyinstall.VenvPython(c.venv()), "-B", program, "--guest", c.offerFile()}
 	if allowsOnlyPacks {
-		return append(command, "--only-packs")
+		command = append(command, "--only-packs")
+	}
+	for _, root := range []string{ownersComfyUI, filepath.Join(ownersComfyUI, "ComfyUI")} { // The second is the portable build's.
+		if models, err := filepath.Abs(filepath.Join(root, "models")); ownersComfyUI != "" && err == nil && exists(models, "") {
+			return append(command, "--models", models)
+		}
 	}
 	return command
 }
@@ -171,13 +177,15 @@ func (c ComfyUI) save() error {
 	return wholefile.Bytes(filepath.Join(c.environment, comfyUIFile), 0o644, append(content, '\n'))
 }
 
-// DeleteOldComfyUIs deletes the installations that the current one has replaced. No agent may still use them.
+// DeleteOldComfyUIs deletes the installations that the current one has replaced, after it has taken their models. One
+// whose models cannot be moved stays until the next call. No agent may still use them.
 func DeleteOldComfyUIs() {
 	c := InspectComfyUI()
 	entries, _ := os.ReadDir(filepath.Dir(c.folder())) //nolint:errcheck // empty after an error
 	for _, e := range entries {
-		if number, err := strconv.Atoi(e.Name()); err == nil && number < c.Number {
-			_ = os.RemoveAll(ComfyUI{Number: number, environment: c.environment}.folder()) // the next call tries again
+		number, err := strconv.Atoi(e.Name())
+		if old := (ComfyUI{Number: number, environment: c.environment}); err == nil && number < c.Number && c.takeModels(old) == nil {
+			_ = os.RemoveAll(old.folder()) // the next call tries again
 		}
 	}
 }

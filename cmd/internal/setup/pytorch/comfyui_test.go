@@ -193,7 +193,7 @@ func TestComfyUIIsInstalledWithTheUsablePacks(t *testing.T) {
 	if err != nil || !strings.Contains(string(link), `"../../../../lib/python3.14/site-packages"`) {
 		t.Errorf("the link to PyTorch is %q: %v", link, err)
 	}
-	command := c.GuestCommand(true)
+	command := c.GuestCommand(true, "")
 	if c.ID() != r.ID() || !c.HasPacks() || !exists(command[2], "") || !exists(command[4], "") || exists(c.packFolder("good"), "link") || exists(p.dir, scratchDir) {
 		t.Errorf("the installation %+v with the command %q is incomplete, or has further files", c, command)
 	}
@@ -232,6 +232,45 @@ func TestFailedUpdateKeepsTheInstallation(t *testing.T) {
 	must(t, DeleteComfyUI())
 	if InspectComfyUI().Version != "" || !Inspect().IsComplete {
 		t.Error("the deletion must remove ComfyUI, and keep PyTorch")
+	}
+}
+
+func TestUpdateKeepsTheOwnersModels(t *testing.T) {
+	p, f := newFakePlan(t)
+	packs := []recipe.Pack{f.publishPack("good", "__init__.py", "code"), f.publishPack("flaky", "__init__.py", "code")}
+	must(t, p.InstallComfyUI(t.Context(), recipe.Recipe{Version: "0.50.0", Packs: packs}, ignoreProgress))
+	old, drive := InspectComfyUI(), t.TempDir()
+	isKept := map[string]bool{
+		"models/ultralytics/bbox/face.pt": true, "models/LLM/florence/vocab.txt": true, "models/configs/v1.yaml": true,
+		"custom_nodes/good/ckpts/pose.ONNX": true, "custom_nodes/flaky/rife.pth": true, "custom_nodes/good/old.yaml": false,
+		"custom_nodes/good/hf/model.bin": true, "custom_nodes/good/hf/config.json": true, "custom_nodes/good/hf/old.py": false,
+	}
+	for name := range isKept {
+		path := filepath.Join(old.source(), name)
+		must(t, errors.Join(os.MkdirAll(filepath.Dir(path), 0o755), os.WriteFile(path, []byte("old"), 0o644)))
+	}
+	must(t, os.WriteFile(filepath.Join(drive, "sam.pth"), nil, 0o644))
+	isKept["models/sams/sam.pth"] = os.Symlink(drive, filepath.Join(old.source(), "models", "sams")) == nil // Windows needs a privilege.
+	f.publish("github.com/Comfy-Org/ComfyUI/archive/refs/tags/v0.51.0.zip", "ComfyUI/",
+		"main.py", "", "models/configs/v1.yaml", "new", "models/sams/put_models_here", "")
+	f.files.Delete("example.com/me/flaky/archive/" + commit + ".zip")
+	must(t, p.InstallComfyUI(t.Context(), recipe.Recipe{Version: "0.51.0", Packs: packs}, ignoreProgress))
+
+	c := InspectComfyUI()
+	obstacle := filepath.Join(c.source(), "models", "LLM")
+	must(t, os.WriteFile(obstacle, nil, 0o644))
+	if DeleteOldComfyUIs(); !exists(old.source(), "models/LLM/florence/vocab.txt") {
+		t.Fatal("a file that could not be moved is lost")
+	}
+	must(t, os.Remove(obstacle))
+	DeleteOldComfyUIs()
+	for name, want := range isKept {
+		if exists(c.source(), name) != want {
+			t.Errorf("%s: kept is %t, want %t", name, !want, want)
+		}
+	}
+	if config, _ := os.ReadFile(filepath.Join(c.source(), "models/configs/v1.yaml")); string(config) != "new" || exists(old.folder(), "") {
+		t.Errorf("the release's own file has %q, or the earlier installation remains", config)
 	}
 }
 
