@@ -11,7 +11,9 @@ MAX_NAMED_GPUS = 3
 
 
 def capitalise(clause: str) -> str:
-    """The product's name stays in lower case."""
+    """The product's name stays in lower case. A cause that was written to follow "because" may need that word."""
+    if clause.startswith("of "):
+        return f"Because {clause}"
     return clause if clause.startswith("distorch") else clause[:1].upper() + clause[1:]
 
 

@@ -115,6 +115,11 @@ class OutputJobs(Script):
                 turn_events.note_missed_call(self.state, running, events.CallMissed("a.pth", True, is_stale=True))
         self.assertEqual(restart.call_count, 2)
 
+    def test_the_cause_of_a_miss_is_a_whole_phrase_in_the_gpus_row(self):
+        self.household = Household((make_gpu("attic"),))
+        turn_events.jobs.distrust_guest(self.state, self.run_queue()[-1], "a replaced function")
+        self.assertEqual(self.read_tab()["gpus"][0]["worker_obstacle"], "Because of a replaced function.")
+
     def test_an_unlisted_node_gets_only_a_confined_guest(self):
         self.household = Household((make_gpu("attic"), make_gpu("cellar", confines_guests=True)))
         jobs = self.run_queue(model=node("LaterPatch", model=["unet", 0]), unet=node("UNETLoader", **LOADER))
