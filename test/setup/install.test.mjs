@@ -88,7 +88,9 @@ async function countServed(den, count, makePrompt) {
 async function serveQueue(t, den, makePrompt = makeWorkflow) {
   await poll('"Your PCs are ready"', () => den.readScreen().title === "Your PCs are ready", 600_000);
   den.call("/settings", { "distorch.shareSingleImages": false });
-  const served = await poll("attic to serve a prompt", () => countServed(den, 6, makePrompt));
+  const served = await poll("attic to serve a prompt", () => countServed(den, 6, makePrompt)).catch((cause) => {
+    throw new Error(`${cause.message}; the tab says: ${den.call("/distorch/sidebar").lookahead.note}`, { cause });
+  });
   assert.doesNotMatch(den.readLog().split("To see the GUI")[1], /Traceback/);
   assert.doesNotMatch(JSON.stringify(den.readScreen()), /is outdated|was updated|Python package/);
   t.diagnostic(`attic served ${served} of 6 prompts`);
@@ -182,6 +184,8 @@ test("a clone from a git URL, and its update", async (t) => {
 test("a PC without ComfyUI gets one with a click, and a node pack with its owner's consent", async (t) => {
   const [den, attic] = await createPCs(t, "own-comfyui");
   rmSync(attic.comfyUI, { recursive: true });
+  rmSync(join(den.comfyUI, "custom_nodes/slow_steps.py")); // A guest without it would run another model function.
+  cpSync(join(scripts, "slow_progress.py"), join(den.comfyUI, "custom_nodes/slow_progress.py"));
   provideWheels(attic, checkout);
   const internet = new Internet(attic);
   den.unpack(pack(den));
@@ -206,7 +210,7 @@ test("a PC without ComfyUI gets one with a click, and a node pack with its owner
   await click(attic, "Add node packs");
   await see(attic, "consent", "damped-model from Comfy's Registry, version 1.2.3, digest");
   await see(attic, "consent", "A node pack can run any code");
-  await see(attic, "consent", /slow_steps\S* has no known origin/);
+  await see(attic, "consent", /slow_progress\S* has no known origin/);
   await click(attic, "Not now");
   await see(attic, "ready", "until you add them");
   assert.equal(await countServed(den, 3, makeDampedWorkflow), 0);

@@ -67,6 +67,14 @@ class Origins(unittest.TestCase):
         for files in ({}, {".tracking": ""}, {".git": "gitdir: .."}, make_config("/home/me/a"), make_config("-a")):
             self.assertEqual(describe(files), ("", "", ""))
 
+    def test_a_pack_without_nodes_is_reported_only_if_it_has_replaced_a_function(self):
+        replaced = {"comfy.sample.sample": "digest patcher", "PyTorch's setting deterministic": "True theme"}
+        with (
+            mock.patch.object(catalog, "list_packs", return_value=["/packs/patcher.py", "/packs/theme"]),
+            mock.patch.object(origins.replaced_code.ReplacedCode, "describe", return_value=replaced),
+        ):
+            self.assertEqual([pack["name"] for pack in origins.describe_comfyui()["packs"]], ["patcher"])
+
 
 class ConsentToPacks(unittest.TestCase):
     def test_it_does_not_cover_the_classes_that_run_text(self):

@@ -14,6 +14,7 @@ from typing import Any
 import nodes
 
 from ...comfy_internals.host import versions
+from ...node_outputs.outputs import replaced_code
 from . import catalog, sources
 
 # These keep the report below the coordinator's limit.
@@ -28,10 +29,15 @@ REMOTE = re.compile(
 
 
 def describe_comfyui() -> dict[str, Any]:
-    """Returns the field comfyui of PUT /v1/client/machine. It lists the packs that have nodes, and reads their code."""
-    with_nodes = {catalog.find_class_pack(cls) for cls in list(nodes.NODE_CLASS_MAPPINGS.values())}
-    with_nodes.discard(catalog.name_pack(catalog.find_pack(__file__)))
-    paths = [path for path in catalog.list_packs() if catalog.name_pack(path) in with_nodes]
+    """Returns the field comfyui of PUT /v1/client/machine, for which it reads the packs' code.
+
+    It lists the packs that a job can need: those that have nodes, or have replaced a function.
+    """
+    needed = {catalog.find_class_pack(cls) for cls in list(nodes.NODE_CLASS_MAPPINGS.values())}
+    replaced = replaced_code.ReplacedCode().describe().items()
+    needed.update(value.partition(" ")[2] for label, value in replaced if replaced_code.is_function(label))
+    needed.discard(catalog.name_pack(catalog.find_pack(__file__)))
+    paths = [path for path in catalog.list_packs() if catalog.name_pack(path) in needed]
     return {"version": versions.read_running(), "packs": [describe_pack(path) for path in paths[:MAX_PACKS]]}
 
 
