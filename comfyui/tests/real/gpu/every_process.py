@@ -123,7 +123,8 @@ class Device(contextlib.nullcontext):
 
 def install():
     folder = os.environ.get("SIMULATED_GPU")
-    if not folder:
+    # From Python 3.14 on, tqdm's lock starts that small process. It would count with the RAM of a whole ComfyUI.
+    if not folder or "multiprocessing.resource_tracker" in sys.orig_argv[-1]:
         return
     machine = Machine(folder)
     memory = load(HERE / "device_memory.py").Memory(machine)
