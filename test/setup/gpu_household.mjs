@@ -7,8 +7,8 @@ import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { cpSync, existsSync, mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { join, relative } from "node:path";
-import { GPUPC, poll, scripts, slowdown } from "./gpu_pc.mjs";
-import { python } from "./household.mjs";
+import { GPUPC, poll, scripts } from "./gpu_pc.mjs";
+import { python, slowdown } from "./household.mjs";
 
 const marker = ".household"; // Only a folder with this file is emptied.
 const notCopied = /^(\..*|models|input|output|temp|user|custom_nodes|tests.*|venv|extra_model_paths\.yaml)$/;

@@ -8,14 +8,11 @@ import { cpSync, existsSync, readdirSync, readFileSync, rmSync } from "node:fs";
 import { join } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
 import { root, until } from "../page/harness/cluster.mjs";
-import { comfyURL, PC, python } from "./household.mjs";
+import { comfyURL, PC, python, slowdown } from "./household.mjs";
 
 export const scripts = join(root, "comfyui/tests/real/household");
 const standIn = join(root, "agent/engine/torch/torchtest/pc.py");
 const settingsMilliseconds = 200; // A simulated GPU sees a changed setting within this time.
-
-/** Multiplies the waiting times of the GPUs, and the default timeout, on a slow or busy machine. */
-export const slowdown = Number(process.env.SLOWDOWN || 1);
 
 /** Is like until, but polls less often, because each request starts a process. */
 export function poll(what, check, timeout = 180_000 * slowdown) {

@@ -15,6 +15,9 @@ const venv = realpathSync(join(root, ".cache/comfyui-venv"));
 export const python = join(venv, "bin/python");
 const nsenter = execFileSync("sh", ["-c", "command -v nsenter"], { encoding: "utf8" }).trim();
 
+/** Multiplies the waiting times of the GPUs, and the default timeouts, on a slow or busy machine. */
+export const slowdown = Number(process.env.SLOWDOWN || 1);
+
 export class PC {
   python = python;
   deviceFlags = ["--cpu"];
@@ -156,7 +159,7 @@ export class PC {
     writeFileSync(wrapper, script, { mode: 0o700 });
     this.#browser ??= await launch(wrapper);
     this.page = await this.#browser.newPage({ viewport: { width: 1280, height: 1000 }, reducedMotion: "reduce" });
-    this.page.setDefaultTimeout(120_000);
+    this.page.setDefaultTimeout(120_000 * slowdown);
     await this.page.route(
       (address) => address.hostname !== new URL(url).hostname,
       (route) => route.abort(),

@@ -186,6 +186,8 @@ test("a PC without ComfyUI gets one with a click, and a node pack with its owner
   rmSync(attic.comfyUI, { recursive: true });
   rmSync(join(den.comfyUI, "custom_nodes/slow_steps.py")); // A guest without it would run another model function.
   cpSync(join(scripts, "slow_progress.py"), join(den.comfyUI, "custom_nodes/slow_progress.py"));
+  const privatePack = readFileSync(join(scripts, "damped_model.py"), "utf8").replaceAll("DampModel", "PrivateNode");
+  writeFileSync(join(den.comfyUI, "custom_nodes/private.py"), privatePack);
   provideWheels(attic, checkout);
   const internet = new Internet(attic);
   den.unpack(pack(den));
@@ -210,7 +212,7 @@ test("a PC without ComfyUI gets one with a click, and a node pack with its owner
   await click(attic, "Add node packs");
   await see(attic, "consent", "damped-model from Comfy's Registry, version 1.2.3, digest");
   await see(attic, "consent", "A node pack can run any code");
-  await see(attic, "consent", /slow_progress\S* has no known origin/);
+  await see(attic, "consent", "private has no known origin");
   await click(attic, "Not now");
   await see(attic, "ready", "until you add them");
   assert.equal(await countServed(den, 3, makeDampedWorkflow), 0);
