@@ -95,6 +95,8 @@ class SharedSampling(abc.ABC):
             value = record(call, lambda recorded: steps.replace_sampler(recorded, self._sample).run())
         finally:
             self._end(Unusable(""))
+            self._guider = None  # ComfyUI frees a model only after its last reference.
+            del self._call
         if self.is_divided:
             self._show_outcome()
         return value
