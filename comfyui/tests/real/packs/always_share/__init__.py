@@ -28,5 +28,7 @@ async def always_share(request):
 
     teams.find_sharing = find_sharing
     find_module("placement.partners")._is_worth_waiting = lambda *_: True  # A busy machine must not decide a check.
-    find_module("shared_forward.block_check").BlockCheck.judge = lambda _: None
+    if fields.get("divides_tokens"):
+        find_module("placement.partners")._should_await_greeting = lambda *_: True
+        find_module("shared_forward.block_check").BlockCheck.judge = lambda _: None
     return web.json_response({})
