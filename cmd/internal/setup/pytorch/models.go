@@ -49,7 +49,7 @@ func moveFiles(from, to string, isInPack bool) error {
 
 func isModelFile(e fs.DirEntry) bool { return modelFile.MatchString(e.Name()) }
 
-// moveLink is moveIfMissing, but the link also replaces a folder that has only ComfyUI's empty placeholder files.
+// moveLink is moveIfMissing, but the link also replaces a folder that has only empty files, as ComfyUI's do.
 func moveLink(source, target string) error {
 	if info, err := os.Lstat(target); err == nil && info.IsDir() {
 		entries, _ := os.ReadDir(target) //nolint:errcheck // empty after an error
