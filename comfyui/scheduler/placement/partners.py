@@ -129,18 +129,22 @@ def drop_jobs(state: State, running: Running, reason: str) -> None:
 
 def _drop_out(state: State, running: Running, team: Team, culprit: Partner | None, obstacle: str) -> None:
     """Leaves all further steps of the running prompt to ComfyUI. Without a culprit, the cause is the workflow."""
-    plan = running.item.plan
     running.partner_obstacle = obstacle
     running.chosen_gpu = ""
     running.route = dataclasses.replace(running.route, team=None)
     running.local_reason = Reason.PARTNER_LEFT(gpu=join_gpus(team.list_gpus()), cause=obstacle)
     drop_jobs(state, running, obstacle)
+    count_failure(state, running.item.plan, team, culprit, obstacle)
+    state.notes.report(running.local_reason)
+    state.outbox.tick_soon()
+
+
+def count_failure(state: State, plan: Plan, team: Team, culprit: Partner | None, obstacle: str) -> None:
+    """Starts the backoff of one partner, or that of any division of a plan's tokens."""
     if culprit is None and team.divides_tokens:
         state.backoffs.count(backoffs.identify_tokens(plan), failures.Failure(failures.UNSHARED, obstacle, ""))
     else:
         state.backoffs.count(backoffs.identify_partner(plan, (culprit or team.partners[0]).gpu), obstacle)
-    state.notes.report(running.local_reason)
-    state.outbox.tick_soon()
 
 
 def _find_obstacle(state: State, running: Running, event: events.RowsMissing, partner: Partner) -> str:

@@ -39,7 +39,8 @@ def find_sharing(state: State, plan: Plan, by_place: Mapping[str, Option]) -> Sh
     if plan.has_tokens and not state.backoffs.is_suspended(backoffs.identify_tokens(plan)):
         local = [gpu for gpu in gpus if not gpu.accepts_guests]
         ready = [gpu for gpu in local if _can_load(state, plan, gpu.name)]
-        found += [_share_tokens(state, plan, ready, here), _share_tokens(state, plan, local, here)]
+        # A child that cannot start would cost the prompt its whole team.
+        found.append(_share_tokens(state, plan, ready, here) or _share_tokens(state, plan, local, here))
     return min(filter(None, found), key=_rank, default=None)
 
 

@@ -41,7 +41,7 @@ def start_missing_job(state: State, running: Running) -> None:
 
 def decide_turn(state: State, running: Running) -> Decision:
     """A job on another GPU than the route's is used too, unless it is late. Fixed routes have no such jobs."""
-    if running.has_restarted and running.route.engine is Engine.AGENT:  # A job may lack the node that has failed.
+    if running.has_restarted and running.route.engine is not Engine.COMFYUI:  # A job may lack the failed node.
         return Decision(Choice.COMPUTE, running.route.reason)
     gpu = running.route.gpu
     job = state.jobs.get(running.item.plan.key)

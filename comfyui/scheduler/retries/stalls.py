@@ -94,9 +94,10 @@ def should_stop_waiting(state: State, running: Running, gpu: str, job: Job | Non
         return True
     timing = running.route.times.get(gpu)
     setup_seconds = timing.setup_seconds + timing.copy_seconds if timing else 0.0
-    limit = find_limit(state, running.item.plan, gpu, job.pace if job else Pace(running.began, Change.FILES), grace)
+    began = running.shared_sampler.began if running.shared_sampler else running.began
+    limit = find_limit(state, running.item.plan, gpu, job.pace if job else Pace(began, Change.FILES), grace)
     # A job also reports while its files are copied, which is no progress for a prompt that has moved for speed.
-    return state.now - max(running.began, job.pace.last_advance if job else 0.0) > limit + 2 * setup_seconds
+    return state.now - max(began, job.pace.last_advance if job else 0.0) > limit + 2 * setup_seconds
 
 
 def can_fall_back(running: Running) -> bool:

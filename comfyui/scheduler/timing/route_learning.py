@@ -7,11 +7,10 @@ from __future__ import annotations
 
 import dataclasses
 
-from ...prompts.plan import Mode, Plan
+from ...prompts.plan import Mode
 from ...sentences import join_gpus
 from .. import events
-from ..placement import origins, situations
-from ..placement.division import Team
+from ..placement import origins, partners, situations
 from ..placement.routes import Cause, Engine
 from ..queued import Running
 from ..reasons import Reason
@@ -79,7 +78,7 @@ def learn(state: State, running: Running, event: events.PromptEnded) -> None:
         _judge_team(state, running, event)
         return
     if route.team is not None and running.taken_job is None:
-        state.backoffs.count(_identify_team(plan, route.team), Reason.NO_DIVISION())
+        partners.count_failure(state, plan, route.team, None, Reason.NO_DIVISION())
     if running.taken_job is not None and running.taken_job.gpu != route.place:
         return  # It was sampled ahead.
     # A queue's prompts compete with the jobs for the CPU, and a job's prompt may have begun early.
@@ -114,10 +113,6 @@ def _measure_total(state: State, running: Running, is_typical: bool) -> float | 
     return step_seconds + state.now - running.pace.last_step
 
 
-def _identify_team(plan: Plan, team: Team) -> Scope:
-    return backoffs.identify_tokens(plan) if team.divides_tokens else backoffs.identify_partner(plan, *team.list_gpus())
-
-
 def _judge_team(state: State, running: Running, event: events.PromptEnded) -> None:
     """A small model may compute a whole batch as fast as one row, so that a partner only adds waiting."""
     if (team := running.route.team) is None:
@@ -125,9 +120,10 @@ def _judge_team(state: State, running: Running, event: events.PromptEnded) -> No
     plan = running.item.plan
     seconds, alone_seconds = event.delegated_times or (0.0, 0.0)
     if seconds > alone_seconds:
-        state.backoffs.count(_identify_team(plan, team), Reason.ROWS_TOO_LATE(gpu=join_gpus(team.list_gpus())))
+        partners.count_failure(state, plan, team, None, Reason.ROWS_TOO_LATE(gpu=join_gpus(team.list_gpus())))
         return
-    state.backoffs.forget(_identify_team(plan, team))
+    if team.divides_tokens:
+        state.backoffs.forget(backoffs.identify_tokens(plan))
     for gpu in team.list_gpus():
         state.backoffs.forget(backoffs.identify_partner(plan, gpu))
 

@@ -283,6 +283,15 @@ class TwoSamplers(Script):
         cut = self.list_jobs(Purpose.ROWS)[0].cut
         self.assertEqual((cut.targets, "lora" in cut.prompt, "second" in cut.prompt), (["sampler"], True, False))
 
+    def test_a_long_first_sampler_does_not_count_as_silence_before_the_second(self):
+        self.post(events.SharingBegan("sampler", self.team))
+        self.now += 3600
+        for job in self.list_jobs(Purpose.ROWS):
+            self.report(events.JobActive(job.id))
+        self.post(events.SharingEnded(self.team))
+        self.post(events.SharingBegan("second", self.team))
+        self.assertIs(self.ask_for("second").choice, Choice.WAIT)
+
     def test_low_ram_ends_no_child_between_the_samplers(self):
         self.post(events.SharingBegan("sampler", self.team))
         self.post(events.StepMade("sampler", 2, 2))
