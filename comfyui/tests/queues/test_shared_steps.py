@@ -228,6 +228,18 @@ class Tokens(SharedRig):
         self.assertEqual(self.list_gpus(result), self.both, self.comfyui.read_log())
         self.assertIn("may not repeat", result.history["distorch"]["warning"])
 
+    def test_a_prompt_that_is_queued_meanwhile_leaves_the_team_together(self):
+        prompt, later = make_large_prompt(), make_prompt()
+        gate = self.comfyui.close_gate("parent", find_seed(prompt), 1)
+        first_id = self.comfyui.submit(prompt)
+        self.comfyui.wait_at_gate(gate)
+        later_id = self.comfyui.submit(later)
+        self.rig.plan(0.5)
+        self.comfyui.open_gate(gate)
+        first = self.comfyui.wait_for_result(first_id)
+        self.assertEqual((self.list_gpus(first), first.history["distorch"]["warning"]), (self.both, ""))
+        self.assert_like_alone(later, self.comfyui.wait_for_result(later_id))
+
     def stop_child_during(self, prompt):
         """Freezes the child after the first step. Returns the prompt's id and the child's."""
         gate = self.comfyui.close_gate("parent", find_seed(prompt), 1)

@@ -24,6 +24,14 @@ class PC(pc.PC):
         return {**packs, "always_share": TESTS / "packs/always_share"}, []
 
 
+def add_mask(g):
+    """Gives the positive text a mask."""
+    (inputs,) = (value["inputs"] for value in g.values() if value["class_type"] == "KSampler")
+    mask = g.add("SolidMask", value=0.5, width=512, height=512)
+    options = {"mask": mask, "strength": 1, "set_cond_area": "default"}
+    inputs["positive"] = g.add("ConditioningSetMask", conditioning=inputs["positive"], **options)
+
+
 class DividedTokens(unittest.TestCase):
     options: argparse.Namespace  # It has comfyui, distorch and folder.
 
@@ -48,6 +56,8 @@ class DividedTokens(unittest.TestCase):
             if value["class_type"] == "KSampler":
                 # The other denoise changes no step, but keeps ComfyUI from using the cached result.
                 value["inputs"].update(steps=2, cfg=sampler.get("cfg", 1.0), denoise=0.99999 if route == "here" else 1)
+        if sampler.get("has_mask"):
+            add_mask(g)
         count = len(self.pc.read_status()["records"])
         (run,) = self.pc.run(g)
         # The next prompt would count as part of a queue.
@@ -70,8 +80,8 @@ class DividedTokens(unittest.TestCase):
     def test_a_first_prompt_without_guidance(self):
         self.assert_like_alone(101, BOTH)
 
-    def test_a_batch_with_guidance(self):
-        self.assert_like_alone(102, BOTH, cfg=2.0, batch_size=2)
+    def test_a_batch_with_guidance_and_a_mask(self):
+        self.assert_like_alone(102, BOTH, cfg=2.0, batch_size=2, has_mask=True)
 
     def test_a_cache_of_steps_is_not_divided(self):
         def patch(g, model):
