@@ -19,7 +19,9 @@ from .tokens import Refused
 MAX_ERROR = 0.01  # Of a block's result, relative to its L2 norm. Rounding to bfloat16 changes about 0.003.
 MAX_UNEQUAL_ERROR = 0.1  # Another model of GPU rounds 8-bit products, and LoRAs in 8-bit weights, differently.
 MIN_SPEEDUP = 1.1
-# ComfyUI's share of a whole block cannot take much longer than the divided block, unless it has compiled kernels.
+# A whole block's first run also chooses kernels and allocates memory. So it is timed again if it is short, or if
+# ComfyUI's share of it would take longer than the divided block.
+MAX_SHORT_SECONDS = 0.25
 MAX_OWN_RATIO = 1.1
 CHUNK_ELEMENTS = 1 << 22  # The comparison converts so many values at once.
 
@@ -114,11 +116,12 @@ class BlockCheck:
         if group.rank == 0 and not (error := measure_error(repeated, expected)) <= self._max_error:
             raise Refused(f"a divided block differs from the whole one by {error:.1%}")
         del expected, repeated
+        own_seconds = whole_seconds * group.shares[0] / sum(group.shares)
+        is_doubtful = divided_seconds < MAX_SHORT_SECONDS or own_seconds > MAX_OWN_RATIO * divided_seconds
+        if group.exchange.broadcast(is_doubtful):
+            whole_seconds = min(whole_seconds, self._time_whole(repeat, inputs)[1])
         if group.exchange.broadcast(whole_seconds < MIN_SPEEDUP * divided_seconds):  # It may have been disturbed.
             divided_seconds = min(divided_seconds, self._time(repeat, _copy(inputs), is_shared=True)[1])
-        own_seconds = whole_seconds * group.shares[0] / sum(group.shares)
-        if group.exchange.broadcast(own_seconds > MAX_OWN_RATIO * divided_seconds):
-            whole_seconds = self._time_whole(repeat, inputs)[1]
         if group.rank == 0:
             self._record(kind, whole_seconds, divided_seconds)
         return result

@@ -214,7 +214,8 @@ class Steps(unittest.TestCase):
 
     def test_one_disturbed_run_decides_nothing(self):
         self.assertIsInstance(self.divide_with_times([10], [30, 6]), torch.Tensor)
-        self.assertIsInstance(self.divide_with_times([500, 10], [12]), TooSlow)
+        self.assertIsInstance(self.divide_with_times([500, 10], [12, 12]), TooSlow)
+        self.assertIsInstance(self.divide_with_times([0.06, 0.032], [0.035, 0.035]), TooSlow)
 
 
 class Obstacles(unittest.TestCase):
