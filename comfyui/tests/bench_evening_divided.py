@@ -22,6 +22,7 @@ from bench_evening_trace import list_tensors
 from torch.utils._pytree import tree_map_only
 
 PACKAGE = ".shared_forward."  # ComfyUI names the node pack's modules after its folder.
+MEMORY_MODULE = ".workers.hardware.memory"
 GPU_DTYPE = torch.bfloat16
 MAX_HOST_ELEMENTS = 1 << 10  # Smaller inputs keep their values, because a model may branch on a timestep or a mask.
 COMPARISON_BYTES = 32  # The block check converts, subtracts and reads so many bytes for each value.
@@ -64,21 +65,23 @@ class Forward(NamedTuple):
 class Divider:
     """Connects the node pack to one process's simulated GPU, whenever that pack is imported."""
 
-    def __init__(self, streams: Streams) -> None:
+    def __init__(self, streams: Streams, has_file_cache: bool = False) -> None:
+        """With has_file_cache, the pack judges the RAM as for dynamic VRAM, which ComfyUI has only on a real GPU."""
         self._streams = streams
+        self._has_file_cache = has_file_cache
         self._launcher: Launcher | None = None
         self._tokens: ModuleType | None = None
 
     def install(self) -> None:
         self._launcher = Launcher(self._streams)
         for module in list(sys.modules.values()):
-            if PACKAGE in getattr(module, "__name__", ""):
+            if _is_adapted(getattr(module, "__name__", "")):
                 self._adapt(module)
         sys.meta_path.insert(0, self)
 
     def find_spec(self, name: str, path: Any, target: Any = None) -> importlib.machinery.ModuleSpec | None:
         """The import hook."""
-        spec = importlib.machinery.PathFinder.find_spec(name, path) if PACKAGE in name else None
+        spec = importlib.machinery.PathFinder.find_spec(name, path) if _is_adapted(name) else None
         if spec is not None and spec.loader is not None:
             vars(spec.loader)["exec_module"] = functools.partial(self._execute, spec.loader.exec_module)
         return spec
@@ -109,12 +112,19 @@ class Divider:
 
     def _adapt(self, module: ModuleType) -> None:
         name = module.__name__.rpartition(PACKAGE)[2]
-        if name == "tokens":
+        if name.endswith(MEMORY_MODULE) and self._has_file_cache:
+            find_shortage = module.find_model_ram_shortage
+            vars(module)["find_model_ram_shortage"] = lambda size, is_static=False: find_shortage(size * is_static)
+        elif name == "tokens":
             self._tokens = module
         elif name == "bus":
             vars(module)["Bus"] = functools.partial(Bus, self._streams)
         elif name == "block_check":
             vars(module)["measure_error"] = functools.partial(_measure_error, self._streams)
+
+
+def _is_adapted(name: str) -> bool:
+    return PACKAGE in name or name.endswith(MEMORY_MODULE)
 
 
 def _move_input(tensor: torch.Tensor) -> torch.Tensor:

@@ -71,7 +71,7 @@ class GPU:
         self.diffusion_settings = dataclasses.replace(self.settings, mflops=diffusion_mflops)
         self.slot_rate = min(self.settings.copy_rate(self.index), HOST_RATE / len(uuids))
         rates = tracing.pc_cost.Rates(*self.diffusion_settings.compute_rates(self.index))
-        self.divider = Divider(Streams(rates, self.slot_rate))
+        self.divider = Divider(Streams(rates, self.slot_rate), has_file_cache=bool(config.get("file_cache")))
         self.vram = memory.VRAM(int(WEIGHT_FRACTION * self.memory_bytes))
         self.file_cache = None
         if path := config.get("file_cache"):
