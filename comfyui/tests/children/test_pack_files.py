@@ -10,7 +10,7 @@ from unittest import mock
 
 import torch
 
-from comfyui.executor import shared_steps
+from comfyui.executor import partner_link
 from comfyui.node_outputs.outputs import pack_files
 from comfyui.node_outputs.outputs.pack_files import Mismatch
 from comfyui.node_outputs.variables import labels, usage
@@ -85,18 +85,19 @@ class TwoPCs(unittest.TestCase):
     def test_a_partners_rows_need_equal_files(self):
         self.enterContext(mock.patch.object(labels, "list_installed_packs", return_value=[str(self.here)]))
         tracer = mock.Mock(variables=usage.OwnVariables(), code=mock.Mock(describe=dict))
-        sampling = shared_steps.SharedSampling(mock.Mock(), mock.Mock(), tracer, "sampler", mock.Mock())
+        link = partner_link.PartnerLink(mock.Mock(), tracer, mock.Mock(), mock.Mock())
         self.write("a.pth", b"1", b"1")
         self.compare("a.pth")
         x = torch.ones(1)
         files = self.used.read_fingerprints()
         observed = {"variables": usage.make_empty(), "code": {}, "unused_code": [], "files": files}
         answer = payload.encode({"outputs": [x], "observed": observed}, "rows")
-        sampling._job = mock.Mock(rows=mock.Mock(await_answer=lambda _: answer))
-        self.assertEqual(sampling._receive(x, 1), [x])
+        link._job = mock.Mock(rows=mock.Mock(await_answer=lambda _: answer))
+        self.assertEqual(link.receive(0, 0), [x])
         self.write("a.pth", None, b"22")
-        self.assertRaisesRegex(shared_steps.Unusable, "poses/a.pth, which differs", sampling._receive, x, 1)
-        self.assertTrue(sampling._dispatcher.post.call_args.args[0].is_stale)
+        with self.assertRaisesRegex(partner_link.Unusable, "poses/a.pth, which differs") as raised:
+            link.receive(0, 0)
+        self.assertTrue(raised.exception.is_stale)
 
     def test_settings_are_neither_readable_nor_hashed(self):
         for name in ("config.json", "a.pth", "ckpts/key.txt"):

@@ -74,7 +74,7 @@ class SharedSteps(unittest.TestCase):
         dispatcher = mock.Mock()
         dispatcher.query.return_value = False, False  # No check needs this prompt.
         running = RunningPrompt(mock.Mock(plan=Plan()), mock.Mock())
-        way = SharedForward(dispatcher, running, {"sampler": mock.Mock(partner=mock.Mock(gpu="attic"))})
+        way = SharedForward(dispatcher, running, {"sampler": mock.Mock(team=mock.Mock(partners=[mock.Mock(gpu="attic")]))})
         way.begin()
         outputs = mock.Mock(cache=dict.fromkeys(["text", "sampler"]), subcaches={})
         outputs.cache_key_set.get_data_key = str

@@ -15,7 +15,7 @@ from unittest import mock
 import comfy.samplers
 import torch
 
-from comfyui.executor import shared_steps
+from comfyui.executor import partner_link
 from comfyui.node_outputs.outputs import replaced_code
 from comfyui.node_outputs.outputs.unused_code import UnusedCode
 from comfyui.node_outputs.variables import tracing, usage
@@ -147,14 +147,15 @@ class Differences(unittest.TestCase):
         x = torch.ones(1)
         own = {"comfy.sd.load_lora_for_models": "1 Loras", "comfy.sample.sample": "2 Tiles"}
         tracer = mock.Mock(variables=usage.OwnVariables(), code=mock.Mock(describe=functools.partial(dict, own)))
-        sampling = shared_steps.SharedSampling(mock.Mock(), mock.Mock(), tracer, "sampler", mock.Mock())
+        link = partner_link.PartnerLink(mock.Mock(), tracer, mock.Mock(), mock.Mock())
 
         def receive(*unused):
             observed = {"variables": usage.make_empty(), "code": {}, "unused_code": list(unused), "files": {}}
             answer = payload.encode({"outputs": [x], "observed": observed}, "rows")
-            sampling._job = mock.Mock(rows=mock.Mock(await_answer=lambda _: answer))
-            return sampling._receive(x, 1)
+            link._job = mock.Mock(rows=mock.Mock(await_answer=lambda _: answer))
+            return link.receive(0, 0)
 
         self.assertEqual(receive("comfy.sd.load_lora_for_models"), [x])
-        self.assertRaisesRegex(shared_steps.Unusable, "the node pack Loras", receive)
-        self.assertTrue(sampling._dispatcher.post.call_args.args[0].is_stale)
+        with self.assertRaisesRegex(partner_link.Unusable, "the node pack Loras") as raised:
+            receive()
+        self.assertTrue(raised.exception.is_stale)

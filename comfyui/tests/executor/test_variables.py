@@ -24,7 +24,7 @@ import nodes
 import torch
 
 from comfyui.comfy_internals.host import file_stamps
-from comfyui.executor import shared_steps
+from comfyui.executor import partner_link
 from comfyui.node_outputs.variables import labels, model_ages, model_caches, tracing, usage
 from comfyui.node_outputs.variables.watch import VariableWatch
 from comfyui.workers.protocol import payload
@@ -451,12 +451,12 @@ class Variables(unittest.TestCase):
         observed = {"variables": observation.usage, "code": {}, "unused_code": [], "files": {}}
         answer = payload.encode({"outputs": [x], "observed": observed}, "rows")
         tracer = mock.Mock(variables=self.variables, code=mock.Mock(describe=dict))
-        sampling = shared_steps.SharedSampling(mock.Mock(), mock.Mock(), tracer, "sampler", mock.Mock())
-        sampling._job = mock.Mock(job=mock.Mock(is_guest=False), rows=mock.Mock(await_answer=lambda _: answer))
-        self.assertEqual(sampling._receive(x, 1), [x])
+        link = partner_link.PartnerLink(mock.Mock(), tracer, mock.Mock(), mock.Mock())
+        link._job = mock.Mock(job=mock.Mock(is_guest=False), rows=mock.Mock(await_answer=lambda _: answer))
+        self.assertEqual(link.receive(0, 0), [x])
         self.own.GAIN = 2.0
-        with self.assertRaisesRegex(shared_steps.Unusable, "another value of the variable my_code.GAIN"):
-            sampling._receive(x, 1)
+        with self.assertRaisesRegex(partner_link.Unusable, "another value of the variable my_code.GAIN"):
+            link.receive(0, 0)
 
     def test_comfyui_repeats_an_assignment_that_precedes_all_reads(self):
         self.load("""

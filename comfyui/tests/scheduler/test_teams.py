@@ -318,6 +318,16 @@ class TwoSamplers(Script):
         self.assertEqual(self.ask_for("second"), actions.Decision(Choice.COMPUTE, Reason.TOKENS_TOO_SLOW()))
         self.assertEqual(len(self.list_actions(actions.CancelJob)), 2)
 
+    def test_comfyui_is_timed_after_a_refusal_in_the_first_step(self):
+        self.post(events.SharingBegan("sampler", self.team))
+        self.ask_for()
+        self.post(events.SharingEnded(self.team, Reason.TOKENS_TOO_SLOW()))
+        for step in range(1, 5):
+            self.now += 3
+            self.post(events.StepMade("sampler", step, 8))
+        state = self.scheduler.state
+        self.assertEqual(state.forecast.step_seconds(state.running.item.plan), 3)
+
     def test_a_child_without_the_ram_for_the_models_ends_the_division_with_that_cause(self):
         self.refusals = [{"error": NO_RAM, "is_refused": True}]
         self.post(events.SharingBegan("sampler", self.team))

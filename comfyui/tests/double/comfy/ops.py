@@ -8,7 +8,8 @@ import torch
 from . import LocalOnly
 
 NVIDIA_MEMORY_CONV_BUG_WORKAROUND = True
-MODULE_STATE = ("_v_weight", "_v_bias", "_prefetch")
+MODULE_STATE = ("_v_weight", "_v_bias", "_prefetch", "_lowvram_function")
+PREFETCH_FIELDS = ("xfer_dest", "signature", "resident")
 
 disable_weight_init, manual_cast = object(), object()
 
