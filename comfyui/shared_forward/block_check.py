@@ -18,7 +18,7 @@ from .tokens import Refused
 
 MAX_ERROR = 0.01  # Of a block's result, relative to its L2 norm. Rounding to bfloat16 changes about 0.003.
 MAX_UNEQUAL_ERROR = 0.1  # Another model of GPU rounds 8-bit products, and LoRAs in 8-bit weights, differently.
-MIN_SPEEDUP = 1.1
+MIN_SPEEDUP = 1.0  # A single block understates the gain, because no earlier work hides its Python code.
 # A whole block's first run also chooses kernels and allocates memory. So it is timed again if it is short, or if
 # ComfyUI's share of it would take longer than the divided block.
 MAX_SHORT_SECONDS = 0.25
@@ -29,7 +29,7 @@ Call = tuple[tuple[Any, ...], dict[str, Any]]
 
 
 class TooSlow(Exception):
-    """The divided blocks are not clearly faster than whole ones."""
+    """The divided blocks are no faster than whole ones."""
 
 
 def number_kinds(descriptions: Sequence[Hashable]) -> list[int]:

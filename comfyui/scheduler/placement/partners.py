@@ -113,8 +113,8 @@ def end(state: State, running: Running, event: events.SharingEnded) -> None:
             state.switch.note_idle_warm_up(job.plan, gpu)
     if event.obstacle and not running.partner_obstacle:
         _drop_out(state, running, team, event.culprit, event.obstacle)
-    if event.obstacle and team.divides_tokens and not running.pace.done:  # All steps will be whole, and time ComfyUI.
-        running.has_divided_steps = False
+    if event.obstacle and team.divides_tokens and running.list_members() <= {HERE}:
+        running.has_divided_steps = False  # All steps are whole, so they time ComfyUI.
     running.chosen_gpu = ""
     drop_jobs(state, running, "its sampling has ended")
     for gpu in suspects if event.is_stale else ():

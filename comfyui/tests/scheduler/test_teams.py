@@ -318,11 +318,12 @@ class TwoSamplers(Script):
         self.assertEqual(self.ask_for("second"), actions.Decision(Choice.COMPUTE, Reason.TOKENS_TOO_SLOW()))
         self.assertEqual(len(self.list_actions(actions.CancelJob)), 2)
 
-    def test_comfyui_is_timed_after_a_refusal_in_the_first_step(self):
+    def test_comfyui_is_timed_after_a_refusal_of_the_first_divided_step(self):
         self.post(events.SharingBegan("sampler", self.team))
         self.ask_for()
+        self.post(events.StepMade("sampler", 1, 8, ["this GPU"]))
         self.post(events.SharingEnded(self.team, Reason.TOKENS_TOO_SLOW()))
-        for step in range(1, 5):
+        for step in range(2, 6):
             self.now += 3
             self.post(events.StepMade("sampler", step, 8))
         state = self.scheduler.state
