@@ -35,7 +35,7 @@ from ..executor.driver.event_log import Segment
 from ..scheduler.actions import Topic
 from ..scheduler.retries import failures
 from ..setup.route_table import add_route
-from . import report_events, report_history, report_route, store
+from . import report_events, report_history, report_route, report_summary, store
 from . import state as checks_state
 from .report_redaction import redact
 
@@ -81,7 +81,7 @@ class Reporter(logging.Handler):
         """Returns the report, also without a cluster."""
         clean, stored = functools.partial(redact, secrets=_list_secrets()), user_settings.read() or {}
         history = list(self._queue.history.values())[-MAX_PROMPTS:]
-        return {
+        report = {
             "time": _format_time(time.time()),
             "comfyui": _describe_comfyui(),
             "settings": _describe_settings(stored),
@@ -95,6 +95,7 @@ class Reporter(logging.Handler):
             ],
             "failed_prompts": [failure for entry in history for failure in _list_failures(entry, clean)][-MAX_ERRORS:],
         }
+        return {**report, "summary": report_summary.write(report)}
 
 
 def serve(server: Any) -> None:
@@ -134,6 +135,7 @@ def _describe_comfyui() -> dict[str, Any]:
         )
     found.update(
         system=platform.platform(),
+        os=platform.system(),
         python=platform.python_version(),
         torch=str(torch.__version__),
         cpu_threads=os.cpu_count(),
@@ -161,6 +163,7 @@ def _describe_lookahead(clean: Callable[..., str], prompts: list[dict[str, Any]]
     status = executor_state.installation.describe()
     content = {"readiness": {**status["readiness"], "text": clean(status["readiness"]["text"])}}
     content["readiness"]["pcs"] = [_pick(pc, "name", "state") for pc in status["readiness"]["pcs"]]
+    content["gpus"] = [_pick(gpu, "name", "model", "is_local") for gpu in status.get("gpus", [])]
     if upcoming := (status.get("route") or {}).get("next"):
         content["route"] = report_route.describe_next(upcoming, prompts, clean)
     if (hooks := executor_state.installation.hooks) is None:

@@ -12,6 +12,7 @@ from ..scheduler.records import Record
 from ..scheduler.retries import failures
 
 Clean = Callable[..., str]  # report_redaction.redact, with the secrets
+SAMPLING_FIELDS = ("route", "gpus", "is_split", "is_early", "work", "seconds", "alone_seconds")
 
 
 def cut_node_error(text: str) -> str:
@@ -29,7 +30,8 @@ def clean_reason(reason: str, prompts: list[dict[str, Any]], clean: Clean) -> st
 
 
 def describe_record(record: Record, clean: Clean) -> dict[str, Any]:
-    return {**record.describe(), "reason": clean_reason(record.reason, [record.prompt], clean)}
+    samplings = [{name: getattr(each, name) for name in SAMPLING_FIELDS} for each in record.samplings.values()]
+    return {**record.describe(), "reason": clean_reason(record.reason, [record.prompt], clean), "samplings": samplings}
 
 
 def describe_failure(entry: failures.Entry, clean: Clean) -> dict[str, Any]:

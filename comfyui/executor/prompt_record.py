@@ -33,7 +33,8 @@ def show_sampling(dispatcher: Dispatcher, running: RunningPrompt, node: str, fal
         return
     gpus = tuple(dict.fromkeys(gpu for report in timed.reports for gpu in report.gpus))
     seconds = sum(report.seconds for report in timed.reports) if timed.reports else timed.seconds
-    dispatcher.post(events.SamplerTimed(node, seconds, gpus))
+    alone_seconds = timed.reports[0].alone_seconds if len(timed.reports) == 1 else None
+    dispatcher.post(events.SamplerTimed(node, seconds, gpus, timed.describe_work(), alone_seconds))
     notices = list(dict.fromkeys(notice for report in timed.reports for notice in report.notices))
     if not timed.reports and fallback_reason:
         notices.append(f"computed with ComfyUI's own model: {fallback_reason}")

@@ -82,6 +82,13 @@ def list_sizes(inputs: dict[str, Any]) -> list[list[int]]:
     return sorted(_list_shapes([*inputs.values(), conditions], MAX_DEPTH))
 
 
+def name_family(inputs: dict[str, Any]) -> str:
+    """Returns ComfyUI's class of the diffusion model in a node's inputs, such as "Flux", or "" if there is none."""
+    patchers = [*inputs.get("model", ()), *(getattr(each, "model_patcher", None) for each in inputs.get("guider", ()))]
+    classes = (type(getattr(patcher, "model", None)) for patcher in patchers)
+    return next((cls.__name__ for cls in classes if cls.__module__ == "comfy.model_base"), "")
+
+
 def _list_shapes(value: Any, depth: int) -> list[list[int]]:
     if isinstance(value, torch.Tensor):
         return [list(value.shape)] if value.dim() >= 4 else []  # an encoded text has three dimensions

@@ -9,6 +9,7 @@ import contextlib
 import contextvars
 import dataclasses
 import logging
+import math
 import re
 from collections.abc import Callable, Container, Iterator, Mapping
 from typing import Any, NamedTuple
@@ -41,6 +42,7 @@ class Report(NamedTuple):
     gpus: tuple[str, ...]  # named for the user
     seconds: float
     notices: tuple[str, ...]  # the lines above the sentence about it
+    alone_seconds: float | None  # the baseline; None if there is no ratio
 
 
 @dataclasses.dataclass
@@ -55,6 +57,7 @@ class NodeTime:
     shares: list[Mapping[str, float]] = dataclasses.field(default_factory=list)  # of each sampling on the cluster
     describe_run: Callable[[], ClusterRun] = ClusterRun  # See follow_run.
     place: str = ""  # See PromptTime.
+    family: str = ""  # See keys.name_family.
     reports: list[Report] | None = None  # None unless the prompt's record gives the line below this node
 
     @property
@@ -64,6 +67,12 @@ class NodeTime:
     @property
     def is_sampler(self) -> bool:
         return bool(self.steps.samplings or self.shares)
+
+    def describe_work(self) -> str:
+        """Returns a text such as "Flux, 1x16x128x128, 20 steps". It has no name that the user has chosen."""
+        size = "x".join(map(str, max(self.sizes, key=math.prod, default=())))
+        steps = sum(self.steps.samplings)
+        return ", ".join(filter(None, (self.family, size, steps and f"{steps} step{'s' * (steps > 1)}")))
 
     @property
     def only_loads(self) -> bool:
@@ -127,14 +136,15 @@ class PromptTime:
             yield
             return
         try:
-            sizes = keys.list_sizes(inputs)
+            sizes, family = keys.list_sizes(inputs), keys.name_family(inputs)
         except Exception as e:  # another pack's value may be any object
             log.debug("distorch: cannot read the input sizes of node %s: %r", name, e)
-            sizes, work = [], work._replace(key=work.digest)
+            sizes, family, work = [], "", work._replace(key=work.digest)
         is_delegated = is_precomputed or uses_model and (self.is_substituted or work.uses_cluster)
         node = self.nodes[name] = NodeTime(
             work, sizes, any(map(MODEL_INPUTS.fullmatch, inputs)), is_delegated, self._clock(), place=self.place
         )
+        node.family = family
         node.reports = [] if name in self.recorded_nodes else None
         token = _RUNNING.set((node, self._baselines))
         try:

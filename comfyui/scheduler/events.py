@@ -402,6 +402,8 @@ class SamplerTimed(Event):
     node: str
     seconds: float  # For an adopted result, this is its job's time.
     gpus: tuple[str, ...] = ()  # The answers of other GPUs have named these. The names are for the user.
+    work: str = ""  # See NodeTime.describe_work.
+    alone_seconds: float | None = None  # The measured time of ComfyUI alone for the same work, if there is one.
 
 
 @dataclass(frozen=True)

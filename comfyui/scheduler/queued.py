@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Container, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from ..prompts import graph
 from ..prompts.graph import Prompt
@@ -126,6 +126,15 @@ class SharedSampler:
     first_question: float = math.inf  # The time at which ComfyUI was ready for its first step.
 
 
+class SamplerTime(NamedTuple):
+    """The fields of events.SamplerTimed."""
+
+    seconds: float | None = None
+    gpus: tuple[str, ...] = ()
+    work: str = ""
+    alone_seconds: float | None = None
+
+
 @dataclasses.dataclass(eq=False)
 class Running:
     """The prompt whose turn it is."""
@@ -146,8 +155,7 @@ class Running:
     wanted: dict[str, Origin] = dataclasses.field(default_factory=dict)  # See pins.list_wanted.
     origins: dict[str, Origin] = dataclasses.field(default_factory=dict)  # By the samplers that have ended.
     members: dict[str, set[str]] = dataclasses.field(default_factory=dict)  # By sampler: the GPUs that have answered.
-    sampler_seconds: dict[str, float] = dataclasses.field(default_factory=dict)  # See events.SamplerTimed.
-    answering_gpus: dict[str, tuple[str, ...]] = dataclasses.field(default_factory=dict)  # The same.
+    sampler_times: dict[str, SamplerTime] = dataclasses.field(default_factory=dict)  # By the samplers that have run.
     job: Job | None = None  # The job whose results it adopts, until one has missed.
     taken_job: Job | None = None  # The same, also after a miss.
     gpu: str = ""  # The only GPU that its split model may use.

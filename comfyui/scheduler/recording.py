@@ -9,7 +9,7 @@ from . import events
 from .placement import explanations, origins
 from .placement.origins import Origin
 from .placement.routes import Engine, name_place
-from .queued import Running
+from .queued import Running, SamplerTime
 from .records import CLUSTER, Record, Sampling
 from .state import State
 from .timing.estimates import TOGETHER
@@ -17,8 +17,7 @@ from .timing.forecast import HERE
 
 
 def note_time(state: State, running: Running, event: events.SamplerTimed) -> None:
-    running.sampler_seconds[event.node] = event.seconds
-    running.answering_gpus[event.node] = event.gpus
+    running.sampler_times[event.node] = SamplerTime(event.seconds, event.gpus, event.work, event.alone_seconds)
 
 
 def list_origins(state: State, running: Running) -> dict[str, Origin]:
@@ -35,12 +34,15 @@ def list_samplings(state: State, running: Running) -> dict[str, Sampling]:
     samplings = {}
     for node in running.item.plan.loaders:
         made = known.get(node)
-        gpus = running.answering_gpus.get(node, ())
-        if gpus and made in (None, origins.LOCAL):
+        timed = running.sampler_times.get(node, SamplerTime())
+        if (gpus := timed.gpus) and made in (None, origins.LOCAL):
             route = "together" if len(gpus) > 1 else "here" if gpus[0] == name_place(HERE) else "elsewhere"
-            samplings[node] = Sampling(route, gpus, Engine.AGENT, running.sampler_seconds[node])
+            sampling = Sampling(route, gpus, Engine.AGENT, timed.seconds)
         elif made is not None:
-            samplings[node] = _describe_origin(state, running, node, made)
+            sampling = _describe_origin(state, running, node, made, timed)
+        else:
+            continue
+        samplings[node] = sampling._replace(work=timed.work, alone_seconds=timed.alone_seconds)
     return samplings
 
 
@@ -49,14 +51,14 @@ def find_sampling(state: State, node: str) -> Sampling | None:
     return list_samplings(state, state.running).get(node) if state.running else None
 
 
-def _describe_origin(state: State, running: Running, node: str, made: Origin) -> Sampling:
+def _describe_origin(state: State, running: Running, node: str, made: Origin, timed: SamplerTime) -> Sampling:
     has_run = node in running.origins
     cached_members = state.origins.cached_members.get(running.item.name_sampling(node), set())
     members = running.members.get(node, set()) if has_run else cached_members
     origin = origins.remove_team(made)
-    seconds = running.sampler_seconds.get(node) if has_run else None
+    seconds = timed.seconds if has_run else None
     if origin.key.startswith(TOGETHER) or origin != made and len(members) > 1:
-        gpus = tuple(map(name_place, sorted(members))) or running.answering_gpus.get(node) or (origin.name,)
+        gpus = tuple(map(name_place, sorted(members))) or timed.gpus or (origin.name,)
         return Sampling("together", gpus, origin.engine, seconds, shares=made.shares)
     if origin.key == HERE:
         return Sampling("here", (origin.name,), Engine.COMFYUI, seconds)

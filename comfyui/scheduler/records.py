@@ -27,6 +27,12 @@ class Sampling(NamedTuple):
     is_early: bool = False  # a job has computed it before its prompt's turn
     shares: str = ""  # see Origin.shares
     comfyui_version: str = ""  # of a guest whose version differs from this PC's
+    work: str = ""  # see events.SamplerTimed
+    alone_seconds: float | None = None  # the same
+
+    @property
+    def is_split(self) -> bool:
+        return self.engine is not Engine.COMFYUI
 
 
 class File(NamedTuple):

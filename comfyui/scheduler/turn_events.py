@@ -82,8 +82,7 @@ def restart(state: State, running: Running, event: events.PromptRestarted) -> No
         restart_obstacle=route_events.explain_rerun(state, event.item.plan) if is_on_worker else "",
         wanted=running.wanted,
         origins=running.origins,
-        sampler_seconds=running.sampler_seconds,
-        answering_gpus=running.answering_gpus,
+        sampler_times=running.sampler_times,
         members={node: gpus for node, gpus in running.members.items() if node in running.origins},
     )
     _set_latest(state, event.item)

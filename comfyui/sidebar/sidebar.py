@@ -153,13 +153,18 @@ def _compare_times(measured: float, alone: float | None) -> list[dict[str, Any]]
 def _describe_image(image: outcome.Image) -> dict[str, Any]:
     """Returns the line after the last image in parts. Its rows are measured seconds."""
     sentences = [image.shares, *map(capitalise, image.notes.split("; "))]
-    if not image.alone_seconds and not image.is_ahead:
+    estimate = None if image.alone_seconds else image.estimated_alone_seconds
+    if estimate:
+        advice = "To measure it, run the workflow once with the route This GPU only"
+        sentences.append(f"The time of ComfyUI alone is estimated from this GPU's part of each step. {advice}")
+    elif not image.alone_seconds and not image.is_ahead:
         advice = "Run the workflow once with ComfyUI's own loaders, and with the route This GPU only"
         sentences.append(f"No comparison: {queues.UNMEASURED}. {advice}")
     return {
         "headline": f"Sampling took {wording.describe_duration(image.total_seconds, image.alone_seconds)}",
         "detail": " ".join(f"{sentence}." for sentence in sentences if sentence),
         "rows": _compare_times(image.total_seconds, image.alone_seconds),
+        "estimated_alone_seconds": estimate,
     }
 
 

@@ -8,11 +8,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from ..checks.workflow_verdict import name_gpus
+from ..cluster.cluster import seconds
 from ..gain import wording
 from ..sentences import capitalise
 from . import folds, gpu_rows
 from .gpu_rows import USE_OTHER_GPUS, Content
 from .view import (
+    COPY_REPORT,
     SAVE_REPORT,
     Action,
     Bar,
@@ -36,7 +38,7 @@ from .view import (
 
 PREPARE_NEXT = "distorch.prepareNext"
 PREPARE_NEXT_HINT = "An idle GPU computes it while you look at the last one, so Run is almost instant."
-NO_GAIN = Gain("Measured gain", "", "Queue several prompts to see how much faster they finish.")
+NO_GAIN = Gain("Measured gain", "", "Press Run to see the time beside that of ComfyUI alone.")
 MINUTES_FROM_SECONDS = 600
 MAX_HEADLINE_CHARACTERS = 60
 MAX_SHARES = 3  # The gain names so many GPUs. Its details name all.
@@ -63,7 +65,7 @@ def build_view(content: Content) -> View:
         gain=_describe_gain(content) or (NO_GAIN if is_used else None),
         prepare_next=prepare_next if is_used or settings["prepares_next"] else None,
         check=_describe_check(content.get("workflow_check"), lookahead.get("other_pcs", []) if is_used else []),
-        links=(Button("Open the dashboard", Action.OPEN_DASHBOARD), SAVE_REPORT),
+        links=(Button("Open the dashboard", Action.OPEN_DASHBOARD), COPY_REPORT, SAVE_REPORT),
         folds=folds.build_folds(content),
         icon=_build_icon(rows, alerts),
     )
@@ -155,6 +157,8 @@ def _describe_gain(content: Content) -> Gain | None:
     shares += ", …" if len(counts) > MAX_SHARES else ""
     if ratio:
         text = f"{duration}: {shares}." if shares else f"{duration}."
+    elif estimate := measured.get("estimated_alone_seconds"):
+        text = f"ComfyUI alone needs about {seconds(estimate)}."
     else:
         text = f"{shares}. No comparison with ComfyUI alone." if shares else "No comparison with ComfyUI alone."
     return Gain(

@@ -38,6 +38,7 @@ class Action(str, enum.Enum):
     RUN_ON = "run_on"  # It takes a GPU's name.
     ALLOW_PACKS = "allow_packs"  # It takes the packs' names.
     SHOW_DETAILS = "show_details"
+    COPY_REPORT = "copy_report"
     SAVE_REPORT = "save_report"
     START_CHECK = "start_check"
     SHOW_CHECK = "show_check"
@@ -205,6 +206,7 @@ class View:
 
 RETRY = Button("Try again", Action.RETRY)
 RETRY_WORKFLOW = Button("Try my other GPUs again", Action.RETRY)
+COPY_REPORT = Button("Copy a report", Action.COPY_REPORT)
 SAVE_REPORT = Button("Save a report", Action.SAVE_REPORT)
 
 

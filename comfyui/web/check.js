@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: GPL-3.0-or-later
 
-// Check with my workflow, and Save a report. It draws the results of checks/workflow_results.py.
+// Check with my workflow, and the two reports. It draws the results of checks/workflow_results.py.
 
 import { api } from "../../scripts/api.js";
 import { app } from "../../scripts/app.js";
@@ -105,6 +105,19 @@ export const saveReport = makeHandler("Save a report", async () => {
   const text = JSON.stringify(await readAnswer(api.fetchApi("/distorch/report")), null, 2);
   const href = URL.createObjectURL(new Blob([text], { type: "application/json" })); // A data URL may be too long.
   element("a", { href, download: "distorch-report.json" }).click();
+});
+
+export const copyReport = makeHandler("Copy a report", async () => {
+  const { summary } = await readAnswer(api.fetchApi("/distorch/report"));
+  // A page has no clipboard over plain HTTP, except on loopback.
+  const isCopied = await navigator.clipboard?.writeText(summary).then(
+    () => true,
+    () => false,
+  );
+  const text = element("textarea", { value: summary, readOnly: true, rows: 16, ariaLabel: "Report" });
+  const note = `${isCopied ? "This text is in your clipboard." : "Press Ctrl+C to copy this text."} Nothing was sent.`;
+  openCheckDialog("Copy a report", [element("p", {}, note), text]).classList.add("distorch-summary-report");
+  text.select();
 });
 
 /** @param {Row[]} rows */

@@ -4,7 +4,7 @@
 // The effects of the sidebar's buttons. sidebar/view.py lists them as Action.
 
 import { app } from "../../scripts/app.js";
-import { saveReport, showLastResult, startCheck } from "./check.js";
+import { copyReport, saveReport, showLastResult, startCheck } from "./check.js";
 import {
   AUTOMATIC,
   allowPacks,
@@ -96,6 +96,7 @@ export const ACTIONS = {
   change_check: (pc, action) => send("/distorch/check-status", { pc, action }),
   run_on: async (name) => notify("info", await runOn(name)),
   allow_packs: (...names) => allowPacks(names),
+  copy_report: copyReport,
   save_report: saveReport,
   start_check: startCheck,
   show_check: showLastResult,

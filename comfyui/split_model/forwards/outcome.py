@@ -16,6 +16,7 @@ import dataclasses
 import json
 import math
 import re
+import statistics
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -77,6 +78,7 @@ class Image:
     is_ahead: bool  # it was sampled before its prompt's turn
     shares: str  # the machines that computed
     notes: str  # the rest of the line
+    estimated_alone_seconds: float | None = None  # from ComfyUI's own part of shared steps; it gives no ratio
 
 
 class Outcome:
@@ -86,6 +88,8 @@ class Outcome:
         self._clock, self._created = clock, clock()
         self._duration = ""  # with its ratio; set by finish
         self._total_seconds: float | None = None  # set by finish
+        self._alone_seconds: float | None = None  # set by finish
+        self._savings: list[float] = []  # see note_saving
         self.has_parallel_steps = False  # set before the first step
         self._lock = threading.Lock()
         self._shares: dict[str, float] = collections.defaultdict(float)  # summed over forwards, by PC or GPU
@@ -109,6 +113,11 @@ class Outcome:
             self._place = text
             self._job_seconds = seconds
             self._is_early = is_early
+
+    def note_saving(self, seconds: float) -> None:
+        """Records how much longer ComfyUI alone is estimated to need for a shared step. It may be negative."""
+        with self._lock:
+            self._savings.append(seconds)
 
     def list_pcs(self) -> list[str]:
         """Returns the GPUs that the answers have named. A PC's name stands for a GPU that has no other name."""
@@ -145,7 +154,7 @@ class Outcome:
         gpus = self._name_gpus()
         if not gpus or self._total_seconds is None:
             return
-        if not timing.keep_report(timing.Report(gpus, self._total_seconds, tuple(notices))):
+        if not timing.keep_report(timing.Report(gpus, self._total_seconds, tuple(notices), self._alone_seconds)):
             late.show("\n".join([*notices, wording.describe_origin(gpus, self._total_seconds)]))
 
     def _name_gpus(self) -> tuple[str, ...]:
@@ -176,7 +185,7 @@ class Outcome:
             if self._is_early:  # it ran beside other prompts, so only its queue has a ratio
                 alone = None
             self._place = self._place or timing.read_place()
-            self._total_seconds = total
+            self._total_seconds, self._alone_seconds = total, alone
             self._duration = wording.describe_duration(total, alone)
             return Image(
                 deployment=deployment,
@@ -188,7 +197,14 @@ class Outcome:
                 is_ahead=self._is_early,
                 shares=self._describe_shares(),
                 notes=self._describe_notes(),
+                estimated_alone_seconds=self._estimate_alone(total),
             )
+
+    def _estimate_alone(self, total_seconds: float) -> float | None:
+        """The lower median omits a first step, whose time includes loading. The caller holds the lock."""
+        if len(self._savings) < 2:
+            return None
+        return total_seconds + len(self._savings) * statistics.median_low(self._savings)
 
     def _describe_notes(self) -> str:
         """Returns the placement, and the methods that change the output. The caller holds the lock."""

@@ -60,6 +60,12 @@ try {
   await tab.getByRole("button", { name: "Open the dashboard" }).click();
   await page.getByText("This cluster was set up with commands").first().waitFor();
 
+  await tab.getByRole("button", { name: "Copy a report" }).click();
+  const report = page.getByRole("dialog", { name: "Copy a report" });
+  assert.match(await report.getByRole("textbox").inputValue(), /^distorch .*\n- This PC: .*\nSamplings/s);
+  await page.screenshot({ path: join(out, "sidebar-report.png") });
+  await report.getByRole("button", { name: "Close" }).click();
+
   await checkRoute(page, url);
   await checkPackQuestion(page, out);
 

@@ -56,7 +56,7 @@ class Records(Script):
         self.end_job()
         self.begin_next()
         self.post(events.SamplingEnded("sampler", "attic", Engine.COMFYUI))
-        self.post(events.SamplerTimed("sampler", 4.0, ("attic",)))
+        self.post(events.SamplerTimed("sampler", 4.0, ("attic",), "Flux, 4 steps", 7.0))
         line = describe_sampling(recording.find_sampling(self.state, "sampler"))
         self.assertEqual(line, "Made on attic in 4 s, before its turn")
         self.end(has_hits=True, files=(File("private.png"), File("b.png")), unix_time=1e9)
@@ -65,6 +65,8 @@ class Records(Script):
         self.assertEqual(shown, (["attic"], "private.png", 2, 1e9))
         samplers = {"sampler": {"route": "elsewhere", "gpus": ["attic"], "engine": "comfyui"}}
         self.assertEqual(route_view.describe_history(self.state, "1"), {"samplers": samplers, "warning": ""})
+        sampling = self.state.records.find("1").samplings["sampler"]
+        self.assertEqual((sampling.work, sampling.alone_seconds), ("Flux, 4 steps", 7.0))
         self.assertNotIn("private", str(self.state.records.find("1").describe()), "a report has these fields")
 
     def test_a_cancelled_prompt_has_the_gpu_of_its_job(self):

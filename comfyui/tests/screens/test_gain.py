@@ -70,6 +70,15 @@ class Gain(unittest.TestCase):
         self.run_prompt((3, 3, 3, 3))
         self.assertEqual(self.run_prompt(on=ATTIC), 4)
 
+    def test_the_work_names_only_comfyuis_own_model_classes(self) -> None:
+        for module, expected in ("comfy.model_base", "Flux, 1x4x8x8, 2 steps"), ("anns_pack", "1x4x8x8, 2 steps"):
+            patcher = types.SimpleNamespace(model=type("Flux", (), {"__module__": module})())
+            for source in {"model": [patcher]}, {"guider": [types.SimpleNamespace(model_patcher=patcher)]}:
+                times = self.queues.begin("id", unchanged(sampler=sampler()), ["save"])
+                with times.timing("sampler", {**source, "latent": [{"samples": torch.empty(1, 4, 8, 8)}]}, True, False):
+                    times.record_step("sampler", 1, 2)
+                self.assertEqual(times.nodes["sampler"].describe_work(), expected)
+
     def test_comfyuis_part_of_a_shared_image_counts_for_its_own_gpu(self) -> None:
         self.run_prompt(is_last=False)
         self.run_prompt(on={wording.THIS_GPU: 0.5, "attic": 0.5})

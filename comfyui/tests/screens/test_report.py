@@ -100,6 +100,7 @@ class Report(case.Connected):
             self.assertIn(wanted, text)
         for private in (self.token, "aunt", "zebra", "walrus", "hunter2", "me.png", "/ann", "GPU-1234", "127.0.0.1"):
             self.assertNotIn(private, text)
+        self.assertIn("- This PC: ", found["summary"])
         self.assertTrue(found["comfyui"]["node_pack"] and found["cluster"]["pcs"][0]["devices"])
 
     def test_warnings_are_bounded_and_redacted_after_their_prompt_is_deleted(self):

@@ -16,6 +16,7 @@ from comfyui.cluster.endpoint import state as endpoint_state
 from comfyui.executor import state as executor_state
 from comfyui.gain import queues
 from comfyui.sidebar import comparison, gpu_rows, page, sidebar
+from comfyui.split_model.forwards import outcome
 
 MACHINES = [{"name": name, "state": "ready", "address": "127.0.0.1:1", "memories": [{}]} for name in ("a", "b")]
 
@@ -94,6 +95,18 @@ class Sidebar(case.Connected):
         self.assertEqual(image["headline"], "Sampling took 5 s, 2.5 times as long as ComfyUI alone")
         self.assertEqual([row["text"] for row in image["rows"]], ["5 s", "2 s"])
         self.assertEqual(image["detail"], "a 100 %. This machine computed everything.")
+
+    def test_a_first_shared_image_has_an_estimate_and_no_ratio(self):
+        clock = iter((0.0, 1.0, 2.0, 3.0, 10.0))
+        shared = outcome.Outcome(lambda: next(clock))
+        for saving in (30.0, 2.0, 3.0):  # The first step loads the model.
+            shared.record({"shares": json.dumps([{"node_name": "a", "share": 1}])}, 1.0)
+            shared.note_saving(saving)
+        self.cluster.last_image = shared.finish("", {}, 3)
+        gain = self.describe()["view"]["gain"]
+        self.assertEqual((gain["headline"], gain["text"]), ("Sampling took 10 s", "ComfyUI alone needs about 19 s."))
+        self.cluster.last_image = dataclasses.replace(self.cluster.last_image, alone_seconds=18.0)
+        self.assertEqual(self.describe()["view"]["gain"]["headline"], "1.8 times as fast as ComfyUI alone")
 
     def test_finished_queue(self):
         self.assertNotIn("last_queue", self.describe())
