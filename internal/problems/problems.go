@@ -59,7 +59,7 @@ type Node struct {
 // List returns a node's problems, worst first.
 func List(n Node, now time.Time) []*pb.Finding {
 	r, name := n.Record, n.Record.GetName()
-	all := slices.Concat(describeProtocol(r), r.GetProblems(), describeGPUs(r), describeLink(n), describePause(r))
+	all := slices.Concat(describeProtocol(r), r.GetProblems(), describeLostGPUs(r), describeLink(n), describePause(r))
 	if n.IsUnresponsive && !slices.ContainsFunc(all, IsUnreachable) {
 		all = append(all, &pb.Finding{
 			Severity: pb.Finding_BROKEN, Check: CheckNode, Text: name + " does not answer at " + r.GetAddress(),
@@ -136,15 +136,10 @@ func IsGPUFull(all []*pb.Finding, device string) bool {
 	return slices.ContainsFunc(all, func(f *pb.Finding) bool { return f.GetCheck() == CheckFullGPU && f.GetSubject() == device })
 }
 
-// describeGPUs returns the lost GPUs, and the unused GPUs of an older agent, which records no problems.
-func describeGPUs(r *pb.NodeRecord) (all []*pb.Finding) {
-	for _, d := range r.GetSeenDevices() {
-		if d.GetUsedAs() == "" && d.GetBlocked() && !slices.ContainsFunc(r.GetProblems(), isAboutGPU) {
-			all = append(all, UnusedGPU(r.GetName(), d, "", false))
-		}
-	}
+// describeLostGPUs returns a problem for each GPU that the node has lost.
+func describeLostGPUs(r *pb.NodeRecord) (all []*pb.Finding) {
 	if r.GetPause() != nil { // the owner's programs may fill the GPUs
-		return all
+		return nil
 	}
 	for _, d := range r.GetLost() {
 		if d.GetOtherUse() != "" { // It returns when the other program has ended.

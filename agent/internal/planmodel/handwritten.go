@@ -6,7 +6,6 @@ package planmodel
 import (
 	"context"
 	"fmt"
-	"strings"
 
 	"github.com/distorch/distorch/agent/catalog"
 	"github.com/distorch/distorch/agent/internal/modelfiles"
@@ -54,26 +53,11 @@ func (o *Opener) openHandWritten(ctx context.Context, p *pb.Plan, compute tensor
 	if compute == tensor.F16 {
 		model = families.WithF16Clamps(model)
 	}
-	if model, err = withCodedState(p, model); err != nil {
-		return err
+	if model, err = codedstate.Rewrite(model, int(p.StateBits)); err != nil {
+		return fmt.Errorf("graph of %s: %w", p.ModelName, err)
 	}
 	m.Program, err = graph.Specialise(model, dims, compute)
 	return err
-}
-
-// withCodedState rewrites a graph for the plan's state bits. It refuses a plan whose class names a coded
-// state without them: an older coordinator drops the field when it writes a stored plan again.
-func withCodedState(p *pb.Plan, m *graph.Model) (*graph.Model, error) {
-	for _, s := range p.Stages {
-		if p.StateBits == 0 && strings.Contains(s.NumericsClass, "+state") {
-			return nil, fmt.Errorf("the plan of %s has the class %s but no state bits; install this version of distorch on all coordinators", p.Deployment, s.NumericsClass)
-		}
-	}
-	coded, err := codedstate.Rewrite(m, int(p.StateBits))
-	if err != nil {
-		return nil, fmt.Errorf("graph of %s: %w", p.ModelName, err)
-	}
-	return coded, nil
 }
 
 // cachedGraph is a parsed graph. It is immutable.

@@ -13,20 +13,13 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-func TestPlanThatLostItsStateBitsIsRefused(t *testing.T) {
-	p := &pb.Plan{Stages: []*pb.Stage{{NumericsClass: "native/1/bf16+state3"}}}
-	if _, err := withCodedState(p, nil); err == nil || !strings.Contains(err.Error(), "no state bits") {
-		t.Errorf("got %v", err)
-	}
-}
-
 func TestSameGraph(t *testing.T) {
 	g := flux.Model{Channels: 4, Hidden: 64, Heads: 2, MLP: 256, Context: 64, Vector: 32, Double: 1, Single: 1, Axes: []int64{8, 12, 12}}.Build(arch.Options{})
 	digest, err := wire.Digest(g)
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, named := range []string{digest, ""} { // an older coordinator names none
+	for _, named := range []string{digest, ""} { // a stored plan may name none
 		if err := checkGraph(&pb.Plan{Graph: named}, g); err != nil {
 			t.Errorf("the graph %q: %v", named, err)
 		}

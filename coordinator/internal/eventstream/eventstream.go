@@ -93,9 +93,9 @@ func (h cursor) with(r *pb.EventsResponse) cursor {
 	return h
 }
 
-// WithIncarnation copies the incarnation of a process's response into its events, so that they
+// withIncarnation copies the incarnation of a process's response into its events, so that they
 // can be told apart after a merge. It returns r.
-func WithIncarnation(r *pb.EventsResponse) *pb.EventsResponse {
+func withIncarnation(r *pb.EventsResponse) *pb.EventsResponse {
 	for _, e := range r.GetEvents() {
 		e.Incarnation = cmp.Or(e.Incarnation, r.Incarnation)
 	}
@@ -232,7 +232,7 @@ func (l *subscription) read(ctx context.Context, t Source, from cursor) {
 		req := &pb.EventsRequest{Follow: l.req.GetFollow(), All: l.req.GetAll(), After: from.after, Incarnation: from.incarnation, Alone: true}
 		err := l.collector.Read(ctx, t, req, func(r *pb.EventsResponse) error {
 			from = from.with(r)
-			return say(answer{t, WithIncarnation(r), nil})
+			return say(answer{t, withIncarnation(r), nil})
 		})
 		if err != nil && say(answer{t, nil, err}) != nil {
 			return

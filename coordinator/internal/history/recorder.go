@@ -56,9 +56,7 @@ func (f *File) catchUp(ctx context.Context, cluster *eventstream.Collector, copi
 			continue
 		}
 		call, cancel := context.WithTimeout(ctx, catchUpTimeout)
-		err := cluster.Read(call, eventstream.Source{Address: address}, &pb.EventsRequest{Alone: true, Recorded: true}, func(r *pb.EventsResponse) error {
-			return f.add(eventstream.WithIncarnation(r)) // an older coordinator sends its own journal
-		})
+		err := cluster.Read(call, eventstream.Source{Address: address}, &pb.EventsRequest{Alone: true, Recorded: true}, f.add)
 		cancel()
 		copied[address] = err == nil
 	}

@@ -17,9 +17,6 @@ func Named(all []*pb.ModelStatus) []naming.Model {
 		for _, c := range m.GetCopies() {
 			n.Paths = append(n.Paths, c.GetPaths()...)
 		}
-		if len(m.GetCopies()) == 0 && len(m.GetHolders()) > 0 { // an older coordinator reports no copies
-			n.Paths = []string{r.GetName()}
-		}
 		out = append(out, n)
 	}
 	return out

@@ -4,7 +4,6 @@
 package comfy
 
 import (
-	"bytes"
 	"context"
 	"crypto/sha256"
 	"encoding/json"
@@ -76,32 +75,19 @@ func TestDownloadKeepsOnlyFilesWithTheirDigest(t *testing.T) {
 
 func TestUploadIsStreamed(t *testing.T) {
 	content := strings.Repeat("\x00\xffimage", 20_000)
-	enterFolder(t, map[string]string{"a&b.png": content, "a b.mp4": ""})
-	if err := os.Truncate("a b.mp4", maxJSONUploadBytes+1); err != nil {
-		t.Fatal(err)
-	}
-	small, _ := json.Marshal(batch.Upload{Name: "a&b.png", Content: []byte(content)})
-	for _, c := range []struct {
-		name, route string
-		size        int64
-		start       []byte
-	}{
-		{"a&b.png", "/v1/batch-inputs", int64(len(small)), small},
-		{"a b.mp4", "/v1/batch-inputs?name=a+b.mp4", maxJSONUploadBytes + 1, make([]byte, 100)},
-	} {
-		stored, err := uploadFile(t.Context(), scriptedFarm(func(route string, body any) string {
-			stream := body.(cmdutil.Stream)
-			for range 2 { // as after a lost connection
-				r, _ := stream.Open()
-				start, err := io.ReadAll(io.LimitReader(r, int64(len(c.start))))
-				if r.Close(); err != nil || route != c.route || stream.Size != c.size || !bytes.Equal(start, c.start) {
-					t.Errorf("%s: %d bytes to %s, beginning with %.60q: %v", c.name, stream.Size, route, start, err)
-				}
+	enterFolder(t, map[string]string{"a&b c.png": content})
+	stored, err := uploadFile(t.Context(), scriptedFarm(func(route string, body any) string {
+		stream := body.(cmdutil.Stream)
+		for range 2 { // as after a lost connection
+			r, _ := stream.Open()
+			sent, err := io.ReadAll(r)
+			if r.Close(); err != nil || route != "/v1/batch-inputs?name=a%26b+c.png" || stream.Size != int64(len(content)) || string(sent) != content {
+				t.Errorf("%d bytes to %s, beginning with %.60q: %v", stream.Size, route, sent, err)
 			}
-			return `{"name":"stored"}`
-		}), c.name)
-		if err != nil || string(stored) != `"stored"` {
-			t.Errorf("%s is stored as %s: %v", c.name, stored, err)
 		}
+		return `{"name":"stored"}`
+	}), "a&b c.png")
+	if err != nil || string(stored) != `"stored"` {
+		t.Errorf("the file is stored as %s: %v", stored, err)
 	}
 }

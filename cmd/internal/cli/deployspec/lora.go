@@ -71,16 +71,12 @@ func ParseLoRAs(texts []string, mode string) (out []*pb.LoRA, err error) {
 // references.
 func resolveLoRAs(cmd *cobra.Command, o *cmdutil.Client, all []*pb.LoRA) error {
 	for _, l := range all {
-		ref, expert := arch.CutExpert(l.Name)
+		ref, _ := arch.CutExpert(l.Name)
 		id, err := LoRAID(cmd, o, ref)
 		if err != nil {
 			return err
 		}
 		l.Id, l.Name = id, naming.Printable(l.Name)
-		if id != "" && expert != "" {
-			// An older coordinator refuses this name. With an id it would ignore the suffix.
-			l.Id, l.Name = "", id+expert
-		}
 	}
 	return nil
 }

@@ -41,7 +41,7 @@ func Workload(text string) (*pb.Workload, error) {
 	if err != nil {
 		return nil, cmdutil.UsageError(err)
 	}
-	for word, n := range map[string]int64{"text_tokens": 512, "batch": 1} { // which coordinators of the release before want
+	for word, n := range map[string]int64{"text_tokens": 512, "batch": 1} { // as in WorkloadHelp, whatever the model's family
 		if _, ok := words[word]; !ok {
 			words[word] = n
 		}
