@@ -96,7 +96,7 @@ func (c *Coordinator) Events(req *pb.EventsRequest, stream grpc.ServerStreamingS
 }
 
 // ListModels lists the known checkpoints by name, without graph and weights. It includes files of no
-// known family only on request, because older clients would offer them as models.
+// known family only on request, because they cannot be deployed.
 func (c *Coordinator) ListModels(ctx context.Context, req *pb.ListModelsRequest) (*pb.ListModelsResponse, error) {
 	return c.catalog.listModels(ctx, req)
 }

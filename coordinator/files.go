@@ -193,7 +193,7 @@ func missingFile(st *store.State, index *modelfiles.Index, kind, name string, un
 	case len(elsewhere) > 0:
 		e.Unused = elsewhere[0].Paths[0] + " is in a folder for " + strings.Join(index.Folders(elsewhere[0].ID), " and ") + "; move it to one for " + kind
 	case slices.ContainsFunc(naming.Find(all, name), func(m naming.Model) bool { return len(index.Holders[m.ID]) == 0 }):
-		e.Unused = fileGone // Agents of earlier releases report no names.
+		e.Unused = fileGone // A stored model may have no recorded name.
 	}
 	return toStatus(mentionAbsent(st, nil, e))
 }

@@ -113,7 +113,7 @@ func (c *Coordinator) startGuest(ctx context.Context, n *pb.NodeRecord, first *p
 		return nil, describeUnreachable(n, err)
 	case answer.GetRefusal() != "":
 		message := plaintext.Truncate(naming.Printable(answer.GetMessage()), maxErrorBytes, "…")
-		if answer.GetRefusal() == "low_ram" { // An older client knows this code, and retries with a backoff.
+		if answer.GetRefusal() == "low_ram" { // The endpoint documents this refusal as a reason of "unavailable".
 			return nil, &GuestError{Code: "unavailable", Message: message, Details: map[string]any{"reason": "low_ram"}}
 		}
 		if !slices.Contains([]string{"not_allowed", "no_comfyui", "not_found", "paused", "busy"}, answer.GetRefusal()) {

@@ -13,8 +13,8 @@ import (
 	"github.com/distorch/distorch/transport/identity"
 )
 
-// SharedWorkersClient is the one client whose connection line all registered ComfyUI workers received
-// until 0.2.0-beta.2.
+// SharedWorkersClient is the prefix of the workers' client names. A cluster may also have stored a client of
+// exactly this name. No migration revokes it, because workers may still use its connection line.
 const SharedWorkersClient = "comfy-workers"
 
 // ComfyWorkerClient returns the name of the client whose connection line a registered worker receives.

@@ -132,7 +132,7 @@ func Open(folders Folders) (*Catalog, error) {
 func New(folders Folders) *Catalog {
 	w := &walk{maxWhole: maxWholeFiles}
 	if folders.ComfyUIFound {
-		w.maxWhole *= 2 // Earlier releases list that many files of a ComfyUI that the user did not name.
+		w.maxWhole *= 2 // Saved workflows may name that many files of a ComfyUI that was found by a search.
 	}
 	return &Catalog{folders: folders, known: map[string]known{}, walk: w, index: &index{}, listing: &Listing{index: &index{}}}
 }

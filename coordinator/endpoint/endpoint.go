@@ -15,7 +15,7 @@
 //
 // Agents send a heartbeat every 250 ms on the Drive stream. After 2 s without one while work is
 // outstanding, the endpoint tries once more and then reports the node. The forward waits for the
-// next plan, except that unnamed runs of older clients fail. If a client disappears, its forwards
+// next plan, except that runs without a name fail. If a client disappears, its forwards
 // are cancelled, and its run expires after 15 minutes.
 //
 // Silence is counted in 50 ms ticks that the endpoint experienced. By the clock, a coordinator that

@@ -8,8 +8,7 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// handleProgress handles the report beside a heartbeat. It is nil from an older agent, which then
-// counts as neither advancing nor idle.
+// handleProgress handles the report of a heartbeat. A nil report counts as neither advancing nor idle.
 func (o *owner) handleProgress(s *session, progress *pb.StageProgress) {
 	o.step(runcore.Progress{Link: s.link, HasAdvanced: progress.GetAdvanced(), IsIdle: progress.GetIdle() && !s.pipeline.isPreparing()})
 	if progress.GetAdvanced() {

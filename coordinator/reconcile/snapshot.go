@@ -174,7 +174,7 @@ type Model struct {
 	Digest       string                       // of Graph
 	Corrected    *graph.Model                 // the graph that this build generates, if it differs from Graph
 	Stored       map[string]tensor.DType      // by resolved weight name
-	Products     map[string]quantised.Product // by the same names; none in the record of an older agent
+	Products     map[string]quantised.Product // by the same names; nil if neither the record nor a holder names them
 	DefaultDType string
 	Problem      string // why it cannot be used; Graph is nil then
 	Note         string // for users who deploy it

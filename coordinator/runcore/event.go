@@ -70,7 +70,7 @@ type (
 		Link   Link
 		Number uint64
 	}
-	// Progress describes a stage since its previous heartbeat. Older agents do not report it.
+	// Progress describes a stage since its previous heartbeat.
 	Progress struct {
 		Link        Link
 		HasAdvanced bool // it has computed, or received bytes of an input

@@ -51,7 +51,7 @@ type Speedup struct {
 	Pair     float64 `json:"pair"` // for two forwards in flight
 }
 
-// SpeedupOf returns a plan's speedup, or nil if an older coordinator made the plan.
+// SpeedupOf returns a plan's speedup, or nil if the plan has none.
 func SpeedupOf(p *pb.Plan) *Speedup {
 	s := p.GetSpeedup()
 	if s == nil {

@@ -18,8 +18,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/timeline"
 )
 
-// Headers of a forward that describe its run. They are not metadata, because older coordinators
-// refuse unknown metadata.
+// Headers of a forward that describe its run.
 const (
 	headerSteps = "Distorch-Steps"
 	headerLabel = "Distorch-Label"

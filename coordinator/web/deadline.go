@@ -15,7 +15,6 @@ import (
 )
 
 // headerDeadlineFrom with the value "progress" makes a forward's deadline count from its last progress.
-// It is a header because older coordinators refuse unknown metadata.
 const headerDeadlineFrom = "Distorch-Deadline-From"
 
 // startDeadline returns a context that ends at the forward's deadline. If progress extends that deadline,

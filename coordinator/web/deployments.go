@@ -190,7 +190,7 @@ func newDeploymentView(d *pb.DeploymentStatus) deploymentView {
 	v.Fault = newFaultView(d.GetFault())
 	v.ModelID, v.Content, v.Replaced = d.Spec.GetModel(), p.GetContent(), len(d.GetReplacements()) > 0
 	if next := d.GetReplacements()[v.ModelID]; v.Client != "" && next != "" && next != v.ModelID {
-		v.Spec.Model = v.ModelID // the name means the new file, and older node packs compare names
+		v.Spec.Model = v.ModelID // The name now means the new file, which this deployment does not run.
 	}
 	for _, one := range view.Stages(p) {
 		v.Plan = append(v.Plan, stageView{one, one.Class})

@@ -16,8 +16,7 @@ import (
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
-// Headers that bind a forward to a replica. They are not metadata, because older coordinators refuse
-// unknown metadata.
+// Headers that bind a forward to a replica.
 const (
 	headerReplica     = "Distorch-Replica"
 	headerReplicaOnly = "Distorch-Replica-Only"
@@ -109,7 +108,7 @@ func (b demandBody) proto() *pb.Demand {
 	return &pb.Demand{Ready: min(b.Ready, maxReady), Expected: min(b.Expected, maxExpected), AnyClass: b.AnyClass}
 }
 
-// readDemand returns the demand in a URL's query, or nil. Older coordinators ignore the query.
+// readDemand returns the demand in a URL's query, or nil.
 func readDemand(q url.Values) (*pb.Demand, error) {
 	if !q.Has("ready") {
 		return nil, nil

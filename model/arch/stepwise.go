@@ -16,7 +16,7 @@ type Input struct {
 }
 
 // StepInputs describes the inputs that are sent with every sampling step, in addition to x and timestep. It is the
-// same for all models of a family, except that some have fewer entries in Given.
+// same for all models of a family, except that some have fewer entries in Names.
 type StepInputs struct {
 	// Names lists the optional tensors that clients send with every step. They have the names of ComfyUI's
 	// conditions and transformer_options, such as denoise_mask and sample_sigmas (the noise levels of the whole
@@ -28,7 +28,7 @@ type StepInputs struct {
 	Inputs func(given map[string]Input) (map[string]Input, error)
 }
 
-// Takes reports whether the named tensor is listed in Given, or is an x or timestep that Inputs converts.
+// Takes reports whether the named tensor is listed in Names, or is an x or timestep that Inputs converts.
 func (s StepInputs) Takes(name string) bool {
 	if s.Inputs != nil && (name == "x" || name == "timestep") {
 		return true

@@ -36,7 +36,7 @@ var ErrMissingState = errors.New("the cached state is missing")
 // ID names a cache, or its content. The zero ID is the content of an empty cache.
 type ID [16]byte
 
-// Header says which state a forward reads, and whether it appends its chunk to that state.
+// Header identifies the state that a forward reads, and the state that results if it appends its chunk.
 type Header struct {
 	Cache   ID // chosen at random by the client
 	Reads   ID

@@ -70,7 +70,7 @@
 // strengths are the model input lora.strength, one number per LoRA, and travel with each step to every stage.
 //
 // A norm's difference takes one vector in a file that needs operation set 6. In other files it takes two square
-// matrices of the norm's width, because older nodes compute that form.
+// matrices of the norm's width, because that form is part of the graph's digest in stored plans.
 //
 // A layer's weight and bias are matched separately. Parameters of a module that has submodules are skipped, as
 // in ComfyUI. Krea 2's modulation tables are modules of their own, and are patched.

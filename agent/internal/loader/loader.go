@@ -223,7 +223,7 @@ func (f *Reconciler) reportConverged() {
 }
 
 // samePlan reports whether two plans of a deployment are identical. It also compares the stages,
-// because older coordinators reuse the epoch of an abandoned next plan.
+// so that a repeated epoch can never make a node serve the wrong blocks.
 func samePlan(a, b *pb.Plan) bool {
 	return a != nil && b != nil && a.Epoch == b.Epoch && a.DeploymentId == b.DeploymentId &&
 		slices.EqualFunc(store.Seats(a), store.Seats(b), func(a, b store.Seat) bool {

@@ -49,7 +49,7 @@ func (t Tester) dial(ctx context.Context, r *pb.NodeRecord) error {
 }
 
 // Inbound returns a finding if the coordinator cannot connect to this node. An error means that there
-// is no evidence, as with a coordinator that is down or of an older release.
+// is no evidence, as with a coordinator that is down.
 func (t Tester) Inbound(ctx context.Context) (_ []diagnose.Finding, err error) {
 	var res *pb.ProbeNodeResponse
 	for range attempts {

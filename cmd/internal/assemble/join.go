@@ -59,8 +59,7 @@ func updateAddresses(ctx context.Context, dir identity.Dir, creds *identity.Cred
 	}
 	told, err := directory.Ask(ctx, creds, hostport.Union(addresses, known.Coordinators))
 	if err != nil {
-		// Nobody answers yet, or a coordinator of an older version does: its etcd is
-		// where it was, on the machine that the token names.
+		// No coordinator answers yet. Assume that etcd has kept its port, on the machine that the token names.
 		told = identity.Cluster{Coordinators: known.Coordinators, Etcd: known.Etcd}
 		for _, host := range hostport.Hosts(addresses) {
 			for _, url := range known.Etcd {

@@ -109,7 +109,7 @@ func (s environment) checkState(dir string) error {
 	if dir == s.tempDir {
 		return errors.New("data_dir: this process has no HOME to keep its identity in; name a folder that survives a reboot with --data-dir or DISTORCH_DATA_DIR")
 	}
-	// Earlier versions kept it there where there was no HOME.
+	// An installation without HOME may have stored its identity in the temporary folder.
 	if s.userDir() == "" && s.exists(filepath.Join(s.tempDir, "cluster.json")) && !s.exists(filepath.Join(dir, "cluster.json")) {
 		return fmt.Errorf("data_dir: %s is empty, but there is a cluster's identity in %s, which is lost at a reboot; if it is this machine's, stop distorch and run mv %s %s; otherwise delete it", dir, s.tempDir, s.tempDir, dir)
 	}

@@ -18,7 +18,7 @@ import (
 )
 
 // MissingUnit describes a duration, a size or a rate that was given as a bare number. It counts as
-// nanoseconds or bytes, because earlier releases accepted it so.
+// nanoseconds or bytes, because users' settings files contain such values.
 type MissingUnit struct {
 	Key      string // such as stop_within, or agent.devices[cuda:0].memory
 	Origin   Origin

@@ -20,8 +20,7 @@ type Callbacks struct {
 }
 
 // Invite opens an invitation on a coordinator, and returns the name of the one node that joined. Cancelling
-// ctx ends the invitation. The error is a Reason, the cause of ctx, or a gRPC status, which is Unimplemented
-// for an older coordinator.
+// ctx ends the invitation. The error is a Reason, the cause of ctx, or a gRPC status.
 func Invite(ctx context.Context, coordinator pb.PairingClient, user Callbacks) (string, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()

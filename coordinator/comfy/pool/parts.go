@@ -113,7 +113,7 @@ func (p *Pool) placePart(v *promptView, id string, l partLoader) (out loaderPlac
 	return out
 }
 
-// sharesPathEnd reports whether a value and an option may be the ends of one path. Earlier releases listed
+// sharesPathEnd reports whether a value and an option may be the ends of one path. Saved workflows may name
 // the shortest unique end of a file's path.
 func (in input) sharesPathEnd(value string) bool {
 	value = "/" + withSlashes(value)

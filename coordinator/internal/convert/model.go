@@ -102,7 +102,8 @@ func (g *ModelCache) Models(records map[string]store.Entry[*pb.ModelRecord]) []r
 }
 
 // ForPlanning is Models for a whole state. A model whose record names no products gets those that one
-// of its holders names, and likewise its attention preference.
+// of its holders names, and likewise its attention preference. Stored records may lack both. No migration can add
+// them, because they come from the file's header, and its node may be off.
 func (g *ModelCache) ForPlanning(st *store.State) []reconcile.Model {
 	models := g.Models(st.Models)
 	products, prefersInt8 := map[string]string{}, map[string]bool{}

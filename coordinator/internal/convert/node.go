@@ -83,7 +83,7 @@ func NodeFromProto(id string, e store.Entry[*pb.NodeRecord], l *pb.LinkRecord) r
 }
 
 // IsIntegratedGPU reports whether a device is a GPU in the processor of a node that also has a discrete GPU. The only
-// GPU of a machine with unified memory does not count. Older agents report only whether a GPU computes in RAM.
+// GPU of a machine with unified memory does not count. Any GPU that computes in RAM is taken for integrated.
 func IsIntegratedGPU(n *pb.NodeRecord, d *pb.Device) bool {
 	isGPU := func(d *pb.Device) bool { return cmp.Or(d.GetKind(), "cpu") != "cpu" }
 	isDiscrete := func(d *pb.Device) bool { return isGPU(d) && !d.GetIntegrated() && !d.GetUnified() }

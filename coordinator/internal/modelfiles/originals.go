@@ -218,7 +218,8 @@ func List(st *store.State) []naming.Model {
 	return out
 }
 
-// Paths returns the paths of a node's files of a model. An older node reports only one.
+// Paths returns the paths of a node's files of a model. The stored record of a node that has been off since an
+// upgrade may have only one.
 func Paths(st *store.State, h *pb.HolderRecord) []string {
 	if len(h.GetPaths()) > 0 {
 		return h.GetPaths()

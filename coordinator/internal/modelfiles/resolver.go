@@ -48,8 +48,8 @@ func NewResolver(st *store.State) Resolver {
 //
 //  1. The file that has exactly this name.
 //  2. The file that had it last, because a copy of it may remain.
-//  3. The file whose path ends with the name, unless another file's path did so too. Earlier releases
-//     listed such short names, and people type them.
+//  3. The file whose path ends with the name, unless another file's path did so too. Saved workflows
+//     contain such short names, and people type them.
 func (r Resolver) Find(all []naming.Model, ref string, kinds ...string) []naming.Model {
 	name := naming.Normal(ref)
 	if ids := r.Exact(name, kinds...); len(ids) > 0 {
@@ -116,7 +116,7 @@ func (r Resolver) isOffered(id, folder, kind string) bool {
 }
 
 // Names returns the sorted names under which a kind's menu lists files, by id. A file that has no
-// name of its own, such as a hidden one or that of an older agent, gets the end of its path.
+// name of its own, such as a hidden one, gets the end of its path.
 func (r Resolver) Names(all []naming.Model, kind string) map[string][]string {
 	names := map[string][]string{}
 	for name := range r.byName {

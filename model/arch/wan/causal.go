@@ -14,7 +14,7 @@ const (
 	sinkDim     = "sink"      // first frames, which are never evicted
 	windowDim   = "window"    // latest frames
 	heldDim     = "held"      // cached frames that this forward reads
-	heldSinkDim = "held_sink" // those of them that are in the sink
+	heldSinkDim = "held_sink" // cached frames of the sink that this forward reads
 )
 
 // AsCausal returns the causal model with the same weights.

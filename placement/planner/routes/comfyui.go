@@ -44,7 +44,7 @@ func (q Question) forecastHere(samplings []sampling) (e *Estimate, exceedsRAM bo
 	return e, exceedsRAM
 }
 
-// forecastDirect returns the estimate for a direct job on an agent's device, or nil.
+// forecastDirect returns the estimate for a job on an agent's device, or nil.
 func (q Question) forecastDirect(samplings []sampling, device workflow.Device) *Estimate {
 	machines := samplings[0].placed.Machines
 	node, d, isKnown := findDevice(machines, device)

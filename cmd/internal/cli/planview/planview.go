@@ -82,7 +82,7 @@ func New(p *pb.Plan, names map[string]string) *Plan {
 		v.Workload = map[string]int64{}
 	}
 	node := func(known, id string) nodename.On {
-		return nodename.Of(cmp.Or(names[known], known), cmp.Or(id, known)) // older coordinators have one of both
+		return nodename.Of(cmp.Or(names[known], known), cmp.Or(id, known)) // A stored plan may have only the name or only the id.
 	}
 	for _, u := range p.Unused {
 		v.Unused = append(v.Unused, reasonView{node(u.Node, u.NodeId), u.Reason})
