@@ -22,6 +22,15 @@ import (
 	"github.com/distorch/distorch/store"
 )
 
+// The loader finds these methods by type assertions.
+var (
+	_ loader.Releaser  = (*serve.Hosted)(nil)
+	_ loader.RAMCopier = (*serve.Hosted)(nil)
+	_ loader.Drivable  = (*serve.Hosted)(nil)
+	_ loader.Releaser  = (*members.Seat)(nil)
+	_ loader.Drivable  = (*members.Seat)(nil)
+)
+
 // notInvariantError reports that a plan requires bit-identical output, but the device's kernels
 // are not batch-invariant. The next plan avoids this.
 type notInvariantError struct{ error }

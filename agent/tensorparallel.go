@@ -71,6 +71,18 @@ func (r localRanks) Begin(ctx context.Context, dims graph.Dims) (serve.Run, erro
 // Members returns nil: ranks on one node report no member statistics.
 func (r localRanks) Members() []*pb.MemberStats { return nil }
 
+// Switchable returns nil: ranks cannot release their devices.
+func (r localRanks) Switchable() serve.Switchable { return nil }
+
+// Tenant returns nil: ranks lend no memory.
+func (r localRanks) Tenant() serve.Tenant { return nil }
+
+// Release closes the ranks and returns nil, because no other load can take over their weights.
+func (r localRanks) Release() *stage.Stage {
+	r.Close()
+	return nil
+}
+
 // deviceAtFault returns the device that caused a stage's error: the failed tensor-parallel rank,
 // or else own.
 func (a *Agent) deviceAtFault(own *localDevice, err error) *localDevice {

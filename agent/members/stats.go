@@ -7,11 +7,15 @@ import (
 	"errors"
 	"time"
 
+	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/serve"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
 var _ serve.Shared = (*Group)(nil)
+
+// Uses reports whether the leader computes in an engine session.
+func (g *Group) Uses(session engine.Session) bool { return g.Session() == session }
 
 // Members returns each member's statistics of the last forward.
 func (g *Group) Members() []*pb.MemberStats {

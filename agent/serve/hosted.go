@@ -179,12 +179,8 @@ func (h *Hosted) Release() *stage.Stage {
 	defer h.mu.Unlock()
 	st := h.released
 	h.released = nil
-	if g, ok := h.shared.(interface{ Release() *stage.Stage }); ok && st != nil {
-		return g.Release()
-	}
 	if h.shared != nil && st != nil {
-		h.shared.Close()
-		return nil
+		return h.shared.Release()
 	}
 	return st
 }

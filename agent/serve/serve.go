@@ -281,7 +281,7 @@ func (s *Server) needs(session engine.Session) (device, host tensor.Bytes) {
 		n := h.stage.Need()
 		if n.Device += h.stage.Kept(); h.shared != nil {
 			n.Device += h.shared.Memory()
-			n.Host += h.groupHostMemory()
+			n.Host += h.shared.HostMemory()
 		}
 		if h.turns != nil && h.turns.pair.byTurns() {
 			p := h.turns.pair

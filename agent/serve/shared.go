@@ -20,8 +20,18 @@ type Shared interface {
 	Stage() *stage.Stage
 	Begin(ctx context.Context, dims graph.Dims) (Run, error)
 	Memory() tensor.Bytes // that this part needs in addition to its Stage
+	// HostMemory returns the RAM that this node's devices need in addition to the Stage.
+	HostMemory() tensor.Bytes
+	// Uses reports whether one of this node's devices computes in an engine session.
+	Uses(session engine.Session) bool
 	// Members returns the statistics of each member.
 	Members() []*pb.MemberStats
+	// Switchable returns nil if the stage cannot release its device to the other model of a pair.
+	Switchable() Switchable
+	// Tenant returns nil if the stage lends no memory to other programs.
+	Tenant() Tenant
+	// Release is Close, but returns the Stage if another load can take over its weights. Otherwise it returns nil.
+	Release() *stage.Stage
 	Close()
 }
 
@@ -73,16 +83,7 @@ func (h *Hosted) newRecordedRun(ctx context.Context, recorded *pb.Recording) (Ru
 
 // uses reports whether the stage computes in an engine session.
 func (h *Hosted) uses(session engine.Session) bool {
-	several, ok := h.shared.(interface{ Uses(engine.Session) bool })
-	return h.session == session || ok && several.Uses(session)
-}
-
-// groupHostMemory returns the RAM that the stage's other local devices use.
-func (h *Hosted) groupHostMemory() tensor.Bytes {
-	if several, ok := h.shared.(interface{ HostMemory() tensor.Bytes }); ok {
-		return several.HostMemory()
-	}
-	return 0
+	return h.session == session || h.shared != nil && h.shared.Uses(session)
 }
 
 // absentMembers returns the indices of the members that did not take part in a forward.
@@ -106,10 +107,7 @@ func (h *Hosted) switchable() Switchable {
 	if h.shared == nil {
 		return h.stage
 	}
-	if g, ok := h.shared.(interface{ Switchable() Switchable }); ok {
-		return g.Switchable()
-	}
-	return nil
+	return h.shared.Switchable()
 }
 
 // tenant returns the part of the stage that lends device memory, or nil if it has none.
@@ -117,8 +115,5 @@ func (h *Hosted) tenant() Tenant {
 	if h.shared == nil {
 		return h.stage
 	}
-	if g, ok := h.shared.(interface{ Tenant() Tenant }); ok {
-		return g.Tenant()
-	}
-	return nil
+	return h.shared.Tenant()
 }

@@ -10,7 +10,8 @@ import (
 )
 
 // Journal is the Sink of a Server with durable records. A lease uses it to make its run adoptable: a later
-// Server can then continue to follow the prompt on the same worker.
+// Server can then continue to follow the prompt on the same worker. The sinks of a Server with records in memory,
+// and of the parts of a divided prompt, are no journals.
 type Journal interface {
 	// Prompt returns the prompt that runs.
 	Prompt() *Prompt
@@ -43,6 +44,8 @@ func (endedLease) Release()                          {}
 type journal struct {
 	*run
 }
+
+var _ Journal = journal{}
 
 // Prompt implements Journal.
 func (j journal) Prompt() *Prompt { return j.body.prompt }

@@ -30,6 +30,11 @@ type Model interface {
 	Usual() Usual
 }
 
+// GPUModel is a [Model] that has other block tables if only discrete GPUs compute. Only a model with a file has them.
+type GPUModel interface {
+	OnDiscreteGPUs() Model
+}
+
 // Offline is the [Source] for a model on machines that a cluster file describes. Unless its constraints allow
 // other numerics, its plans are those of a loader of ComfyUI.
 type Offline struct {
@@ -157,7 +162,7 @@ func (s *Offline) problems(t whatif.Tables, o placement.Objective, setup arithme
 func (s *Offline) asDeployed() *Offline {
 	isDiscrete := func(d placement.Device) bool { return d.Kind == placement.KindGPU && !d.UnifiedMemory }
 	computesInRAM := func(n placement.Node) bool { return len(n.Devices) > 0 && !slices.ContainsFunc(n.Devices, isDiscrete) }
-	if m, ok := s.Model.(interface{ OnDiscreteGPUs() Model }); ok && !s.Manual.isSet() && !slices.ContainsFunc(s.Cluster.Nodes, computesInRAM) {
+	if m, ok := s.Model.(GPUModel); ok && !s.Manual.isSet() && !slices.ContainsFunc(s.Cluster.Nodes, computesInRAM) {
 		out := *s
 		out.Model = m.OnDiscreteGPUs()
 		return &out

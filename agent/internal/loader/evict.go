@@ -50,7 +50,7 @@ func (h *Deployment) evictToRAM(ctx context.Context, limits *pb.Plan) (retained 
 	// Stop serving all stages first, so that none is resumed by a late forward.
 	var stages []*stage.Stage
 	for i, s := range h.Stages {
-		if r, ok := s.(releaser); ok {
+		if r, ok := s.(Releaser); ok {
 			st := r.Release()
 			h.Stages[i] = &retired{st}
 			stages = append(stages, st)
@@ -86,7 +86,7 @@ var errNotEvictable = errors.New("a tensor-parallel stage cannot be evicted to R
 func (f *Reconciler) copyToRAM(ctx context.Context) {
 	for name, h := range f.loaded {
 		for i, s := range h.Stages {
-			c, ok := s.(interface{ CopyToRAM(context.Context) error })
+			c, ok := s.(RAMCopier)
 			if !ok || i >= len(h.Seats) || !h.Plan.Stages[h.Seats[i].Index].RamCopy {
 				continue
 			}

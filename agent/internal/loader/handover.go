@@ -12,12 +12,6 @@ import (
 	"github.com/distorch/distorch/store"
 )
 
-// releaser is a stage that can stop serving without being freed.
-type releaser interface {
-	Stage
-	Release() *stage.Stage
-}
-
 // retired is a stage of a replaced or evicted plan. It is no longer served, and holds only
 // weights for its successor. stage is nil if it was freed or handed over.
 type retired struct{ stage *stage.Stage }
@@ -42,7 +36,7 @@ func (h *Deployment) retire() (stages []*stage.Stage) {
 	h.isRetired = true
 	for i, s := range h.Stages {
 		r := &retired{}
-		if from, ok := s.(releaser); ok {
+		if from, ok := s.(Releaser); ok {
 			r.stage = from.Release()
 		} else {
 			s.Close()
@@ -96,7 +90,7 @@ func (h *Deployment) HandOver(seats []store.Seat) Handover {
 	was := h.before.Seats
 	for k, s := range h.before.Stages {
 		best, most := -1, 0
-		r, ok := s.(releaser)
+		r, ok := s.(Releaser)
 		for i, to := range seats {
 			if !ok || out[i] != nil || !h.readsSameBytes(h.before) || k >= len(was) {
 				continue

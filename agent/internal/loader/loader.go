@@ -64,6 +64,18 @@ type Deployment struct {
 // Stage is a stage that is being served.
 type Stage interface{ Close() }
 
+// The optional methods of a Stage. Leaders, followers and retired stages have different ones.
+type (
+	// Releaser can stop serving without being freed.
+	Releaser interface{ Release() *stage.Stage }
+	// RAMCopier can copy its weights to RAM while it serves.
+	RAMCopier interface{ CopyToRAM(context.Context) error }
+	// Drivable reports whether an endpoint uses it.
+	Drivable interface{ Driven() bool }
+)
+
+var _ Releaser = (*retired)(nil)
+
 // Config configures a Reconciler.
 type Config struct {
 	NodeID, Incarnation string // of this process
@@ -419,7 +431,7 @@ func (f *Reconciler) promote(ctx context.Context, want map[string]*pb.Plan) {
 func (f *Reconciler) freeDraining(driven bool) {
 	f.draining = slices.DeleteFunc(f.draining, func(h *Deployment) bool {
 		for _, s := range h.Stages {
-			if d, ok := s.(interface{ Driven() bool }); driven && ok && d.Driven() {
+			if d, ok := s.(Drivable); driven && ok && d.Driven() {
 				return false
 			}
 		}

@@ -89,6 +89,8 @@ func FromParams(name string, params arch.Params, tables Tables) *Model {
 	return m
 }
 
+var _ planner.GPUModel = (*Model)(nil)
+
 // OnDiscreteGPUs returns the model for a cluster in which only discrete GPUs compute.
 func (m *Model) OnDiscreteGPUs() planner.Model {
 	out := *m
