@@ -108,7 +108,7 @@ func (w *dayWorker) runNode(ctx context.Context, n comfyworker.Node, _ int) erro
 
 func describeLoader(problem string) json.RawMessage {
 	if problem == "" {
-		return json.RawMessage(`{"input": {"required": {"model": [["image.safetensors"], {}]}}, "output": ["MODEL"]}`)
+		return json.RawMessage(`{"input": {"required": {"model": [["image.safetensors"], {}]}, "hidden": {"instead_of": ["STRING", {}]}}, "output": ["MODEL"]}`)
 	}
 	return json.RawMessage(`{"input": {"required": {"model": [["(no cluster)"], {"distorch_problem": "` + problem + `"}]}}, "output": ["MODEL"]}`)
 }

@@ -232,7 +232,7 @@ func TestRefusedWhileRunning(t *testing.T) {
 func TestAnotherContent(t *testing.T) {
 	for name, same := range map[string]bool{"the same": true, "another": false} {
 		w := scripted(t, comfyworker.Config{
-			Classes: map[string]json.RawMessage{DefaultLoader: json.RawMessage(strings.Replace(ours, `"optional": {`, `"hidden": {"instead_of": ["STRING", {}]}, "optional": {`, 1))},
+			Classes: map[string]json.RawMessage{DefaultLoader: json.RawMessage(ours)},
 			Node: func(_ context.Context, n comfyworker.Node, _ int) error {
 				if n.Class == DefaultLoader && (!same || string(n.Inputs["instead_of"]) != `"diffusion_models/flux.safetensors"`) {
 					return &comfyworker.Exception{Type: "DistorchNeedsLocalModel", Message: "flux.safetensors of this ComfyUI has other content than the cluster's; " + localModelAdvice}

@@ -136,8 +136,12 @@ func (p *Pool) placeModel(v *promptView, id string) (out loaderPlacement) {
 		out.reason = "the cluster runs its MODEL, and CLIP and VAE need the file on a worker"
 		return out
 	}
-	if file != "" && v.packLoader.canCompare {
+	if file != "" {
 		inputs.Set(insteadInput, quote(file))
+	}
+	if name := v.packLoader.findUndeclared(inputs); name != "" {
+		out.reason = fmt.Sprintf("the cluster has it, but the worker's node pack lacks the input %s: run `distorch comfy install DIR` on its machine, and restart its ComfyUI", name)
+		return out
 	}
 	out.inputs, out.hasPlacement = inputs, hasPlacement
 	return out
@@ -252,10 +256,20 @@ const (
 
 // packLoaderOf describes a worker's version of the node pack's loader.
 type packLoader struct {
-	inputs       object   // at their defaults
-	models       []string // that it lists
-	hasPrecision bool     // it has the inputs precision and kernels, which earlier releases lack
-	canCompare   bool     // it can compare the model's content with a worker's file
+	inputs   object          // the required ones, at their defaults
+	models   []string        // that it lists
+	declared map[string]bool // the names of all inputs, including hidden ones
+}
+
+// findUndeclared returns the first of the inputs that the loader lacks, or "". Users upgrade a worker's node pack
+// separately, and ComfyUI drops an undeclared input silently, which could change the image.
+func (l *packLoader) findUndeclared(inputs *object) string {
+	for _, m := range inputs.Members() {
+		if !l.declared[m.Name] {
+			return m.Name
+		}
+	}
+	return ""
 }
 
 // packLoaderOf returns the worker's version of the node pack's loader, or nil if it has none.
@@ -265,14 +279,16 @@ func (p *Pool) packLoaderOf(w *worker) *packLoader {
 		return nil
 	}
 	info, _ := asObject(c.raw)
-	out := &packLoader{}
-	_, out.hasPrecision = c.inputs[precisionInput]
+	out := &packLoader{declared: map[string]bool{}}
 	raw, _ := info.Get("input")
 	groups, _ := asObject(raw)
 	raw, _ = groups.Get("hidden")
 	hidden, _ := asObject(raw)
-	_, out.canCompare = hidden.Get(insteadInput)
+	for _, m := range hidden.Members() {
+		out.declared[m.Name] = true
+	}
 	eachInput(info, func(group, name string, spec json.RawMessage) {
+		out.declared[name] = true
 		choices, options := choicesOf(spec)
 		switch value, ok := options.Get("default"); {
 		case name == modelInput:
@@ -320,7 +336,7 @@ func (p *Pool) loaderInputs(pack *packLoader, model offeredModel, l loader, give
 			out.Set(m.Name, quote(allocation))
 		}
 	}
-	if pack.hasPrecision && !deployed {
+	if !deployed {
 		out = out.Merge(p.precisionInputs(given)...)
 	}
 	return out, allocation != "" || virtual > 0

@@ -144,7 +144,8 @@ func TestObjectInfoChanges(t *testing.T) {
 
 // ours is our pack's loader as a worker that is connected to the cluster lists it.
 const ours = `{"input": {"required": {"model": [["flux-demo (deployment)", "flux.safetensors", "sd.safetensors", "q.gguf"], {"tooltip": "t"}], "dtype": [["default", "bf16"], {"default": "default"}],
- "virtual_vram_gb": ["FLOAT", {"default": 0.0}], "allocation": ["STRING", {"default": ""}]}, "optional": {"workload": ["DISTORCH_WORKLOAD"]}}, "output": ["MODEL"], "name": "DistorchLoadDiffusionModel", "output_node": false}`
+ "virtual_vram_gb": ["FLOAT", {"default": 0.0}], "allocation": ["STRING", {"default": ""}]}, "optional": {"workload": ["DISTORCH_WORKLOAD"]},
+ "hidden": {"instead_of": ["STRING", {}]}}, "output": ["MODEL"], "name": "DistorchLoadDiffusionModel", "output_node": false}`
 
 func TestReplacedLoaders(t *testing.T) {
 	without := usual()
