@@ -182,6 +182,7 @@ func (f *fakeServer) ListNodes(_ context.Context, r *pb.ListNodesRequest) (*pb.L
 		{Vendor: "nvidia", Model: "NVIDIA GeForce RTX 3090", Uuid: "GPU-1", PciAddress: "0000:65:00.0", MemoryTotalBytes: 24 << 30, Sources: []string{"sysfs", "nvidia-smi"}, UsedAs: "cuda:0"},
 		{Vendor: "nvidia", Model: "Tesla P40", PciAddress: "0000:17:00.0", MemoryTotalBytes: 24 << 30, Sources: []string{"sysfs"}, Reason: "held by the driver nouveau, which does not compute", Blocked: true},
 	}
+	b.Record.Problems = append(b.Record.Problems, problems.UnusedGPU("b", b.Record.SeenDevices[1], "", false))
 	gone := &pb.AbsentNode{Name: "zoe", Id: "n-zoe", Address: "10.0.0.3:7800", SinceUnix: 1_600_000_000}
 	a := fakeNode("a", "10.0.0.1:7800")
 	if r.Signs {
