@@ -15,6 +15,7 @@ import (
 	"golang.org/x/text/unicode/norm"
 
 	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
 const (
@@ -204,7 +205,7 @@ func escapedKey(f file) string {
 	var key strings.Builder
 	key.WriteString(f.Type + "/" + escapedFolder)
 	for rest := ShortHash(path) + "_" + escapePath(path); ; {
-		part := cutAtRune(rest, maxKeyPart-len("__"))
+		part := plaintext.Truncate(rest, maxKeyPart-len("__"), "") // a prefix, because an escaped path is valid UTF-8
 		key.WriteString(part)
 		if rest = rest[len(part):]; rest == "" {
 			return key.String()

@@ -13,6 +13,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/distorch/distorch/coordinator/comfy"
+	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
 // Kinds of files, as ComfyUI names its folders.
@@ -130,19 +131,7 @@ func shorten(name string, limit int) string {
 		stem, tail = name, ""
 	}
 	tail = "-" + ShortHash(stem) + tail
-	return cutAtRune(stem, limit-len(tail)) + tail
-}
-
-// cutAtRune returns the longest prefix of s with at most limit bytes that does not split a character.
-func cutAtRune(s string, limit int) string {
-	if len(s) <= limit {
-		return s
-	}
-	end := limit
-	for end > limit-utf8.UTFMax && !utf8.RuneStart(s[end]) {
-		end--
-	}
-	return s[:end]
+	return plaintext.Truncate(stem, limit-len(tail), "") + tail
 }
 
 // shortHashLen is the length of the result of ShortHash.
