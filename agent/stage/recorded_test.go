@@ -67,7 +67,7 @@ func runRecorded(t *testing.T, st *stage.Stage, g recordedtest.Chain, inputs [][
 		return nil, err
 	}
 	step, stepErr := bound.PackStep(inputs)
-	kept, keptErr := bound.PackKept(inputs)
+	kept, keptErr := bound.PackInvariant(inputs)
 	conditioning, err := st.HostBuffer(tensor.Bytes(len(kept)))
 	if err := errors.Join(stepErr, keptErr, err); err != nil {
 		t.Fatal(err)

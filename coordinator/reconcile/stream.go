@@ -80,6 +80,6 @@ func (r StreamRequest) placer(s Snapshot, tables map[string]*costTable) streampl
 		spec.Name = fmt.Sprint("stream part ", len(s.Specs)) // no deployment's name has a space
 		p.Plan.Deployment = spec.Name
 		rest.Specs, rest.Plans = append(slices.Clone(s.Specs), spec), append(slices.Clone(s.Plans), p.Plan)
-		return &streamplan.Placed{Problem: p.problem, Plan: p.placed, Beside: r.placer(rest, tables)}, nil
+		return &streamplan.Placed{Problem: p.problem, Plan: p.placed, PlaceNext: r.placer(rest, tables)}, nil
 	}
 }

@@ -206,7 +206,7 @@ func (s *Server) readKept(r *recordedRequest) ([]*pb.Tensor, error) {
 	if err := s.readBundle(r, inputs, left); err != nil {
 		return nil, err
 	}
-	packed, err := r.bound.PackKept(inputs)
+	packed, err := r.bound.PackInvariant(inputs)
 	if err != nil {
 		return nil, fail(CodeBadRequest, "%v", err)
 	}

@@ -13,7 +13,7 @@ import (
 // Bound is a graph that has been cut for a table. It is immutable.
 type Bound struct {
 	// Program has the launches and weights of the table's model. Its inputs are StepInput and
-	// KeptInput.
+	// InvariantInput.
 	Program *graph.Program
 	graph   *Graph
 	cut     *cutGraph
@@ -234,8 +234,8 @@ func (b *Bound) PackStep(inputs [][]byte) ([]byte, error) {
 	return b.pack(inputs, b.cut.step, b.Program.Inputs[0].Bytes)
 }
 
-// PackKept returns the bytes of KeptInput. Inputs that are not kept are ignored.
-func (b *Bound) PackKept(inputs [][]byte) ([]byte, error) {
+// PackInvariant returns the bytes of InvariantInput. Inputs that are not kept are ignored.
+func (b *Bound) PackInvariant(inputs [][]byte) ([]byte, error) {
 	return b.pack(inputs, b.cut.kept, b.Program.Inputs[1].Bytes)
 }
 

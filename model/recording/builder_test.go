@@ -234,7 +234,7 @@ func runBound(t failer, table *Table, g *Graph, kept []int) (out []uint32) {
 		given[i] = make([]byte, g.memory(len(g.weights)+i))
 		binary.LittleEndian.PutUint32(given[i], hashOf(i))
 	}
-	inputs := [][]byte{must(bound.PackStep(given))(t), must(bound.PackKept(given))(t)}
+	inputs := [][]byte{must(bound.PackStep(given))(t), must(bound.PackInvariant(given))(t)}
 	for k, s := range bound.Program.Segments() {
 		var weights []uint32
 		for _, w := range loaded[k].Weights {

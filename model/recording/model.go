@@ -13,8 +13,8 @@ import (
 
 // The names of a recorded model's inputs. Both are opaque bytes, declared as F32 vectors.
 const (
-	StepInput = "x"    // sent with every forward
-	KeptInput = "kept" // sent as conditioning
+	StepInput      = "x"    // sent with every forward
+	InvariantInput = "kept" // sent as conditioning
 )
 
 // opaque returns a value that holds the given number of bytes, which is a multiple of 4.
@@ -100,7 +100,7 @@ func (t *Table) assemble(step, kept tensor.Bytes, leaving []tensor.Bytes, parts 
 	last := len(parts) - 1
 	m := &graph.Model{
 		Arch: graph.RecordedArch, OpSet: opSet,
-		Inputs: []graph.Value{opaque(StepInput, max(step, graph.Align)), opaque(KeptInput, kept)},
+		Inputs: []graph.Value{opaque(StepInput, max(step, graph.Align)), opaque(InvariantInput, kept)},
 		Output: opaque("out", max(leaving[last], graph.Align)),
 	}
 	inputs := m.Inputs

@@ -35,18 +35,18 @@ type Segment struct {
 // Usage describes the amount that was requested of one device, and the blocks that it got.
 type Usage struct {
 	Device
-	Named  bool   // the string names the device, or implies it as a default
-	Asked  string // the value as written, trimmed; empty if the string does not name the device
-	Limit  Bytes  // Asked in bytes; all usable free memory for "*"
-	Given  Bytes
-	Blocks int
-	Fixed  Bytes // weights that it holds in addition to the blocks
-	Why    string
+	Named    bool   // the string names the device, or implies it as a default
+	Asked    string // the value as written, trimmed; empty if the string does not name the device
+	Limit    Bytes  // Asked in bytes; all usable free memory for "*"
+	Assigned Bytes
+	Blocks   int
+	Fixed    Bytes // weights that it holds in addition to the blocks
+	Why      string
 }
 
 // Over returns the amount by which the device's free memory is exceeded, or 0. The default mode
 // never exceeds it. Distorch2 mode ignores free memory.
-func (u Usage) Over() Bytes { return max(0, u.Given+u.Fixed-u.Free) }
+func (u Usage) Over() Bytes { return max(0, u.Assigned+u.Fixed-u.Free) }
 
 // Layout is the part of a Result that a planner needs.
 type Layout struct {
@@ -386,13 +386,13 @@ func (a *assigner) settle(ends []int) error {
 		}
 		from := at
 		at = ends[i]
-		u.Blocks, u.Given = at-from, a.bytes(from, at)
+		u.Blocks, u.Assigned = at-from, a.bytes(from, at)
 		a.explain(x, i, from, at)
 		if u.Blocks > 0 {
-			a.Assignment = append(a.Assignment, Segment{u.ID, from, u.Blocks, u.Given})
+			a.Assignment = append(a.Assignment, Segment{u.ID, from, u.Blocks, u.Assigned})
 		}
 		if over := u.Over(); over > 0 && short == nil {
-			short = &FitError{Device: u.ID, Blocks: u.Blocks, Needed: u.Given + u.Fixed, Free: u.Free, Short: over}
+			short = &FitError{Device: u.ID, Blocks: u.Blocks, Needed: u.Assigned + u.Fixed, Free: u.Free, Short: over}
 		}
 	}
 	if at < a.count() && short == nil {

@@ -128,7 +128,7 @@ func (r *Result) collect(place []int, t table) {
 		u := &r.Devices[place[from]]
 		s := Segment{u.ID, from, to - from, t.bytes(from, to)}
 		r.Assignment = append(r.Assignment, s)
-		u.Given += s.Bytes
+		u.Assigned += s.Bytes
 		u.Blocks += s.Blocks
 		from = to
 	}
@@ -139,7 +139,7 @@ func (r *Result) collect(place []int, t table) {
 func (r *Result) warnCompat() {
 	for _, u := range r.Devices {
 		if over := u.Over(); over > 0 {
-			r.warn("%s would hold %s and has %s free: out of memory by %s", u.ID, u.Given+u.Fixed, u.Free, over)
+			r.warn("%s would hold %s and has %s free: out of memory by %s", u.ID, u.Assigned+u.Fixed, u.Free, over)
 		}
 		n := 0
 		for _, s := range r.Assignment {

@@ -65,7 +65,7 @@ func show(r *Result) string {
 	fmt.Fprintf(&b, "%s; computes on %s\n", Show(r.Assignment), r.Compute)
 	for _, u := range r.Devices {
 		if u.Named {
-			fmt.Fprintf(&b, "%s [%s]: %s of %s: %s\n", u.ID, u.Asked, u.Given, u.Limit, u.Why)
+			fmt.Fprintf(&b, "%s [%s]: %s of %s: %s\n", u.ID, u.Asked, u.Assigned, u.Limit, u.Why)
 		}
 	}
 	for _, w := range r.Warnings {
@@ -88,7 +88,7 @@ func checkFits(t interface{ Errorf(string, ...any) }, text string, mode Mode, de
 		return
 	}
 	if u, over := r.Over(); over {
-		t.Errorf("%q: %s holds %s of %s", text, u.ID, u.Given, u.Free)
+		t.Errorf("%q: %s holds %s of %s", text, u.ID, u.Assigned, u.Free)
 	}
 	layout, at := r.Layout(), 0
 	for _, s := range layout.Spans {

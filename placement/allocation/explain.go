@@ -129,6 +129,6 @@ func (r *Result) compare(e *Expr, devices []Device, blocks Blocks) {
 	r.warn("distorch2 would give the last %s (%s) to %s, as it fills from the tail; from head to tail: %s",
 		last.Bytes, last.words(), last.Device, Show(theirs.Assignment))
 	if u, over := theirs.Over(); over {
-		r.warn("distorch2 would put %s on %s, which has %s free", u.Given, u.ID, u.Free)
+		r.warn("distorch2 would put %s on %s, which has %s free", u.Assigned, u.ID, u.Free)
 	}
 }

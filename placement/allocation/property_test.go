@@ -111,8 +111,8 @@ func checkFault(t interface{ Errorf(string, ...any) }, wrong *SyntaxError, mode 
 // in the string's order.
 func checkLimits(t *rapid.T, e *Expr, r *Result) {
 	for _, u := range r.Devices {
-		if shares := len(e.Entries) > 0 && e.Normalised(); !shares && u.Given > u.Limit {
-			t.Errorf("%q: %s is given %s of %s", e.Text, u.ID, u.Given, u.Limit)
+		if shares := len(e.Entries) > 0 && e.Normalised(); !shares && u.Assigned > u.Limit {
+			t.Errorf("%q: %s is given %s of %s", e.Text, u.ID, u.Assigned, u.Limit)
 		}
 	}
 	var named []DeviceID

@@ -28,18 +28,18 @@ func NewBudget(o Options) *placement.Budget {
 
 // The parts of an answer that its budget can cut short.
 const (
-	CutPlan        = "plan"        // A faster plan may exist.
-	CutComparisons = "comparisons" // Other plans may be faster than reported, or are left out.
+	IncompletePlan        = "plan"        // A faster plan may exist.
+	IncompleteComparisons = "comparisons" // Other plans may be faster than reported, or are left out.
 )
 
-// DescribeCuts returns the sentences about the parts that a budget has cut short, or "" if there are none.
-func DescribeCuts(parts []string) string {
+// DescribeIncomplete returns the sentences about the parts that a budget has cut short, or "" if there are none.
+func DescribeIncomplete(parts []string) string {
 	const (
 		cause = "The search reached its work limit, so "
 		fix   = " Plan for fewer machines to get a full search."
 	)
 	switch {
-	case slices.Contains(parts, CutPlan):
+	case slices.Contains(parts, IncompletePlan):
 		return cause + "a faster plan may exist." + fix
 	case len(parts) > 0:
 		return cause + "some comparisons are missing or may understate a speed." + fix

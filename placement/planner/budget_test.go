@@ -71,7 +71,7 @@ func TestSpentBudgetSavesWorkAndIsReported(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if diff := cmp.Diff([]string{planner.CutPlan, planner.CutComparisons}, parsed.CutShort); diff != "" {
+	if diff := cmp.Diff([]string{planner.IncompletePlan, planner.IncompleteComparisons}, parsed.CutShort); diff != "" {
 		t.Errorf("the cuts differ:\n%s", diff)
 	}
 	if empty.Spent() >= usual.Spent() {
@@ -97,7 +97,7 @@ func TestBudgetIsSharedAndCountsEqually(t *testing.T) {
 	first := placement.NewBudget(alone.Spent(), nil)
 	second := placement.NewBudget(alone.Spent(), nil)
 	r := answerWithin(t, c, first)
-	if diff := cmp.Diff([]string{planner.CutComparisons}, r.CutShort); diff != "" {
+	if diff := cmp.Diff([]string{planner.IncompleteComparisons}, r.CutShort); diff != "" {
 		t.Errorf("a budget that suffices for the plan alone:\n%s", diff)
 	}
 	if diff := cmp.Diff(want.Plan.Stages, r.Plan.Stages); diff != "" {

@@ -182,10 +182,10 @@ func Answer(q Question) (*Report, error) {
 		return nil, canceled
 	}
 	if out != nil && planCuts > 0 {
-		out.CutShort = append(out.CutShort, CutPlan)
+		out.CutShort = append(out.CutShort, IncompletePlan)
 	}
 	if out != nil && budget.Truncations() > planCuts {
-		out.CutShort = append(out.CutShort, CutComparisons)
+		out.CutShort = append(out.CutShort, IncompleteComparisons)
 	}
 	return out, err
 }

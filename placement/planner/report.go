@@ -20,7 +20,7 @@ type Report struct {
 	Plan    *report.Report // nil if the model does not fit
 	Verdict *Verdict       // nil unless the question asks for it and the model fits
 	WhatIf  []whatif.Row   // the cluster as it is, then each change
-	// CutShort lists the parts that the question's budget has cut short: [CutPlan] and [CutComparisons].
+	// CutShort lists the parts that the question's budget has cut short: [IncompletePlan] and [IncompleteComparisons].
 	CutShort []string
 	Chart    []byte // SVG, if the question asks for it; not part of the JSON form
 }

@@ -81,11 +81,11 @@ func (a Advisor) Answer(q Question) (*Answer, error) {
 		return nil, err
 	}
 	if in.budget.Truncations() > 0 && !q.Stream { // A stream's plan has a note.
-		parts := []string{planner.CutComparisons}
+		parts := []string{planner.IncompleteComparisons}
 		if out.Plan != nil {
 			parts = append(parts, out.Plan.CutShort...)
 		}
-		out.Headline += " " + planner.DescribeCuts(parts)
+		out.Headline += " " + planner.DescribeIncomplete(parts)
 	}
 	return out, nil
 }

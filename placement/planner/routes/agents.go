@@ -18,7 +18,7 @@ func (q Question) forecastGPU(samplings []sampling, gpu GPU) *Estimate {
 	node, id := devicename.Split(gpu.Device)
 	device := workflow.Device{Node: node, ID: id}
 	if gpu.IsDirect {
-		if e := q.forecastDirect(samplings, device); e != nil && e.shortage == nil {
+		if e := q.forecastJob(samplings, device); e != nil && e.shortage == nil {
 			return e
 		}
 	}

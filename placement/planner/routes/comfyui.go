@@ -44,8 +44,8 @@ func (q Question) forecastHere(samplings []sampling) (e *Estimate, exceedsRAM bo
 	return e, exceedsRAM
 }
 
-// forecastDirect returns the estimate for a job on an agent's device, or nil.
-func (q Question) forecastDirect(samplings []sampling, device workflow.Device) *Estimate {
+// forecastJob returns the estimate for a job on an agent's device, or nil.
+func (q Question) forecastJob(samplings []sampling, device workflow.Device) *Estimate {
 	machines := samplings[0].placed.Machines
 	node, d, isKnown := findDevice(machines, device)
 	if !isKnown {

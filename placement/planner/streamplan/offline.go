@@ -48,7 +48,7 @@ func (s Offline) Compare(steps int, hasStandby bool) (*Report, error) {
 		return nil, err
 	}
 	if s.Budget.Truncations() > 0 {
-		r.Ordinary.Notes = append(r.Ordinary.Notes, planner.DescribeCuts([]string{planner.CutPlan}))
+		r.Ordinary.Notes = append(r.Ordinary.Notes, planner.DescribeIncomplete([]string{planner.IncompletePlan}))
 	}
 	return r, nil
 }
@@ -72,7 +72,7 @@ func (s Offline) placer(workload map[string]int64) Placer {
 		}
 		rest := s
 		rest.Cluster.Nodes = subtractMemory(s.Cluster.Nodes, placed.Plan)
-		return &Placed{Problem: placed.Problem, Plan: placed.Plan, Beside: rest.placer(workload)}, nil
+		return &Placed{Problem: placed.Problem, Plan: placed.Plan, PlaceNext: rest.placer(workload)}, nil
 	}
 }
 

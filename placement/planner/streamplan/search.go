@@ -35,7 +35,7 @@ func Place(place Placer, o Options) (*Plan, error) {
 		var p *Plan
 		if failure == nil {
 			decoder.Role = "decoding"
-			p, failure = placeBeside(decoder, hosts, o)
+			p, failure = placeAfterDecoder(decoder, hosts, o)
 		}
 		if err = cmp.Or(err, failure); failure == nil && (best == nil || p.isBetterThan(best, o)) {
 			best = p
@@ -138,9 +138,9 @@ func decoderCandidates(hosts []Part) [][]string {
 	return all
 }
 
-// placeBeside places the samplers and the standby in the memory that the decoder leaves.
-func placeBeside(decoder Part, hosts []Part, o Options) (*Plan, error) {
-	place, p := decoder.placed.Beside, &Plan{Decoder: decoder}
+// placeAfterDecoder places the samplers and the standby in the memory that the decoder leaves.
+func placeAfterDecoder(decoder Part, hosts []Part, o Options) (*Plan, error) {
+	place, p := decoder.placed.PlaceNext, &Plan{Decoder: decoder}
 	caches := 1
 	if o.StepPipeline {
 		if caches = o.Steps; p.assignSteps(hosts, o) {
@@ -170,7 +170,7 @@ func placeBeside(decoder Part, hosts []Part, o Options) (*Plan, error) {
 func (p *Plan) assignSteps(hosts []Part, o Options) bool {
 	assigned, offers := make([]Part, len(hosts)), make([]*Part, len(hosts))
 	offerNextStep := func(i int) {
-		part, err := placePart(p.Decoder.placed.Beside, Request{Caches: assigned[i].Caches + 1, Excludes: hosts[i].Excludes})
+		part, err := placePart(p.Decoder.placed.PlaceNext, Request{Caches: assigned[i].Caches + 1, Excludes: hosts[i].Excludes})
 		if offers[i] = nil; err == nil && hasSameOutput(hosts[0], part) {
 			part.Steps, offers[i] = part.Caches, &part
 		}

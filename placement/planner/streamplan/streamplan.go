@@ -60,9 +60,9 @@ type Placer func(Request) (*Placed, error)
 
 // Placed is the result of a [Placer].
 type Placed struct {
-	Problem placement.Problem // with all nodes of the cluster
-	Plan    *placement.Plan
-	Beside  Placer // places further deployments in the remaining memory
+	Problem   placement.Problem // with all nodes of the cluster
+	Plan      *placement.Plan
+	PlaceNext Placer // places further deployments in the remaining memory
 }
 
 // Plan assigns the parts of a stream to nodes. The decoder must be deployed first, because a sampler that

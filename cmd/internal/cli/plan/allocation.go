@@ -283,13 +283,13 @@ func (f *allocationFlags) assign(text string) (v *allocationView, over, err erro
 	}
 	for _, u := range r.Devices {
 		v.Devices = append(v.Devices, allocationDeviceView{
-			string(u.ID), u.Named, u.Asked, int64(u.Limit), int64(u.Given), u.Blocks, int64(u.Free), int64(u.Total), u.Why,
+			string(u.ID), u.Named, u.Asked, int64(u.Limit), int64(u.Assigned), u.Blocks, int64(u.Free), int64(u.Total), u.Why,
 		})
 	}
 	if u, ok := r.Over(); ok {
 		v.Fits = false
 		over = cmdutil.InfeasibleError(fmt.Errorf("by distorch2's rules %s would hold %s and has %s free, %s short; %q writes a string that fits",
-			u.ID, u.Given+u.Fixed, u.Free, u.Over(), "distorch allocation generate --compat distorch2"))
+			u.ID, u.Assigned+u.Fixed, u.Free, u.Over(), "distorch allocation generate --compat distorch2"))
 	}
 	return v, over, nil
 }

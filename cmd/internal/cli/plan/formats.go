@@ -147,7 +147,7 @@ func (f *planFlags) planFormatOf(cmd *cobra.Command, spec *pb.DeploymentSpec, m 
 	}
 	v.Fits, v.Step, v.Nodes = true, placed.Plan.StepSeconds, planner.Nodes(placed.Plan)
 	if placed.Problem.Budget.Truncations() > 0 {
-		v.CutShort = []string{planner.CutPlan}
+		v.CutShort = []string{planner.IncompletePlan}
 	}
 	return v, nil
 }
@@ -176,7 +176,7 @@ func writeFormats(env *cmdutil.Env, views []formatView) error {
 	p.Table([]string{"MODEL", "PUBLISHED AS", "WEIGHTS", "PER STEP", "ON"}, rows)
 	for _, v := range views {
 		if len(v.CutShort) > 0 {
-			p.Line("note on %s: %s", v.Model, planner.DescribeCuts(v.CutShort))
+			p.Line("note on %s: %s", v.Model, planner.DescribeIncomplete(v.CutShort))
 		}
 	}
 	if fits != "" {

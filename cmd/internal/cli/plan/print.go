@@ -55,7 +55,7 @@ func writeReport(env *cmdutil.Env, f *planFlags, r *planner.Report, reasons bool
 	}
 	if len(r.CutShort) > 0 {
 		p.Line("")
-		p.Line("%s", planner.DescribeCuts(r.CutShort))
+		p.Line("%s", planner.DescribeIncomplete(r.CutShort))
 	}
 	return p.Err
 }
