@@ -89,8 +89,8 @@ func (d *deployer) deploy(ctx context.Context, req *pb.DeployRequest) (*pb.Deplo
 	return &pb.DeployResponse{Spec: spec, Second: second}, nil
 }
 
-// loadForOperator loads a cache entry that an operator has deployed again. Programs of earlier
-// releases do not set StatusRequest.load, and would otherwise wait for it forever.
+// loadForOperator loads a cache entry that an operator has deployed again. It would otherwise stay
+// evicted unless the caller waits for it with StatusRequest.load.
 func (d *deployer) loadForOperator(ctx context.Context, st *store.State, spec *pb.DeploymentSpec) {
 	if _, isClient := Client(ctx); !isClient {
 		d.cache.Reserve(ctx, "", st, spec)

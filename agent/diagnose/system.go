@@ -31,8 +31,8 @@ func (f Facts) System() string {
 	return cmp.Or(f.OS, goos)
 }
 
-// SystemOf returns the system of another machine. It falls back to the platform, because older
-// versions report only that.
+// SystemOf returns the system of another machine. It falls back to the platform, because a stored
+// record may have only that.
 func SystemOf(system, platform string) string {
 	return cmp.Or(system, Facts{Platform: platform}.System())
 }

@@ -112,8 +112,8 @@ func ForCoordinator(ctx context.Context, cfg *config.Config) (*Tracker, error) {
 	return r, nil
 }
 
-// wasListeningOn reports whether the coordinator of a data directory listened on a host. Earlier
-// releases recorded that only in the cluster's addresses.
+// wasListeningOn reports whether the coordinator of a data directory listened on a host. A stored
+// data directory may have recorded that only in the cluster's addresses.
 func wasListeningOn(dataDir, host string) bool {
 	if _, err := os.Stat(dataDir); err != nil { // OpenDir would create it
 		return false

@@ -46,7 +46,7 @@ type Plan struct {
 	Content     string           `json:"content,omitempty"` // of the model's file; empty: not known when it was placed
 	Pair        string           `json:"pair,omitempty"`    // of a model of a pair: the second one's deployment
 	Shared      string           `json:"shared,omitempty"`  // why tokens are shared
-	Graph       string           `json:"graph,omitempty"`   // digest of the model's graph; empty: a coordinator of an older build placed it
+	Graph       string           `json:"graph,omitempty"`   // digest of the model's graph; empty if the stored plan has none
 
 	ComfyUIAlone *report.ComfyUIAlone `json:"comfyui_alone,omitempty"`
 	Recorded     *view.Recorded       `json:"recorded,omitempty"`
