@@ -4,6 +4,8 @@
 """Keeps the core's recent events for Save a report, so that a developer can replay them (tests/replay_report.py).
 
 The log consists of segments. Each begins with a copy of the core's state, so it can be replayed without earlier events.
+A waiting prompt repeats its question 50 times per second, and a busy worker causes 20 further events. The recent
+segments then cover only about a minute, so the log also keeps the segment in which the latest prompt began.
 """
 
 from __future__ import annotations
@@ -45,6 +47,7 @@ class EventLog:
         self._segment_events = segment_events
         self._recent: collections.deque[Segment] = collections.deque(maxlen=RECENT_SEGMENTS)
         self._failed: Segment | None = None  # It has the core's first error, and is never evicted.
+        self._prompt_start: Segment | None = None  # It has the latest PromptBegan, and the decisions that followed.
         self._copier = Copier()  # That of the latest segment.
         self._is_broken = False  # An event could not be copied, so the log has ended.
 
@@ -53,6 +56,8 @@ class EventLog:
         if (copy := self._copy(event)) is None:
             return self._scheduler.step(now, event)
         segment = self._recent[-1]
+        if isinstance(event, events.PromptBegan):
+            self._prompt_start = segment
         try:
             chosen = self._scheduler.step(now, event)
         except Exception:
@@ -64,8 +69,9 @@ class EventLog:
 
     def list_segments(self) -> Sequence[Segment]:
         """Returns the oldest first. Later events do not change the result, so its reader needs no lock."""
-        segments = dict.fromkeys(filter(None, [self._failed, *self._recent]))
-        return [Segment(segment.state, list(segment.steps)) for segment in segments]
+        segments = dict.fromkeys(filter(None, [self._failed, self._prompt_start, *self._recent]))
+        copies = [Segment(segment.state, list(segment.steps)) for segment in segments if segment.steps]
+        return sorted(copies, key=lambda segment: segment.steps[0].now)
 
     def _copy(self, event: events.Event) -> Copy | None:
         """Returns None if the log omits an event. An error of the log must not end the core's jobs."""

@@ -168,7 +168,7 @@ class Log(unittest.TestCase):
             self.log.step(3.0, events.Noted("a note"))
         self.core.recover(events.Noted("a note"))
         self.tick(100)
-        segments = save(self.log)
+        _, *segments = save(self.log)  # The first one has the prompt's start.
         self.assertEqual([len(segment["steps"]) for segment in segments], [5, 5, 3])
         with contextlib.redirect_stdout(io.StringIO()):
             with self.assertRaisesRegex(KeyError, "a bug"):
@@ -179,6 +179,18 @@ class Log(unittest.TestCase):
         result = subprocess.run([sys.executable, *self.run_command()], capture_output=True, text=True, check=False)
         self.assertRegex(result.stdout, r"(?s)-> TickAfter.*Noted.*DIVERGED: the user's scheduler had an error")
         self.assertEqual((result.returncode, result.stderr), (1, ""))
+
+    def test_a_long_wait_for_a_gpu_keeps_the_start_of_its_prompt(self):
+        self.begin()
+        self.tick(9)
+        self.begin()  # It replaces the earlier prompt's start.
+        for number in range(200):
+            self.log.step(3.0 + number / 50, events.GPUChosen(make_gpu("attic")))
+        segments = [list(replay.replay(segment)) for segment in save(self.log)]
+        starts = [sum(isinstance(step.event, events.PromptBegan) for step in steps) for steps in segments]
+        self.assertEqual(starts, [1, 0, 0])
+        self.assertIsInstance(segments[0][-1].event, events.GPUChosen)
+        self.assertFalse(any(step.has_diverged for steps in segments for step in steps))
 
     def test_a_report_cannot_name_another_class(self):
         self.tick(1)
