@@ -52,8 +52,8 @@ func (h *Host) Probe(ctx context.Context, addr string, peer NodeID) (ProbeResult
 	return h.ProbeBy(ctx, addr, peer, Best)
 }
 
-// ProbeBy is Probe with a given carrier: Best, GRPC or RawTCP. RawTCP fails with ErrNoRails for a node of an older
-// build.
+// ProbeBy is Probe with a given carrier: Best, GRPC or RawTCP. RawTCP fails with ErrNoRails if the host has no
+// Config.Secure, or if the peer sends no greeting.
 func (h *Host) ProbeBy(ctx context.Context, addr string, peer NodeID, by Carrier) (ProbeResult, error) {
 	ctx, cancel := context.WithCancel(network.ForProbe(ctx))
 	defer cancel()

@@ -161,7 +161,7 @@ def _describe_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
 
 def _describe_lookahead(clean: Callable[..., str], prompts: list[dict[str, Any]]) -> dict[str, Any]:
     status = executor_state.installation.describe()
-    content = {"readiness": {**status["readiness"], "text": clean(status["readiness"]["text"])}}
+    content: dict[str, Any] = {"readiness": {**status["readiness"], "text": clean(status["readiness"]["text"])}}
     content["readiness"]["pcs"] = [_pick(pc, "name", "state") for pc in status["readiness"]["pcs"]]
     content["gpus"] = [_pick(gpu, "name", "model", "is_local") for gpu in status.get("gpus", [])]
     if upcoming := (status.get("route") or {}).get("next"):

@@ -71,8 +71,9 @@ class NodeTime:
     def describe_work(self) -> str:
         """Returns a text such as "Flux, 1x16x128x128, 20 steps". It has no name that the user has chosen."""
         size = "x".join(map(str, max(self.sizes, key=math.prod, default=())))
-        steps = sum(self.steps.samplings)
-        return ", ".join(filter(None, (self.family, size, steps and f"{steps} step{'s' * (steps > 1)}")))
+        count = sum(self.steps.samplings)
+        steps = f"{count} step{'s' * (count > 1)}" if count else ""
+        return ", ".join(filter(None, (self.family, size, steps)))
 
     @property
     def only_loads(self) -> bool:

@@ -6,7 +6,7 @@ package graph
 import "slices"
 
 // MinOpSet returns the earliest op set that has every feature that m uses. A model should declare this
-// op set, so that older builds can run it if possible.
+// op set, so that a new feature does not change the digests of stored graphs that lack it.
 func (m *Model) MinOpSet() uint32 {
 	opSet := uint32(1)
 	for i := range m.Dims {

@@ -19,7 +19,6 @@ import (
 
 // Indirect probes: when a node seems unreachable, other members are asked to probe it. Requests and replies
 // are gossip packets, and may be lost like any other. A member that does not reply is reported as Silent.
-// Members of earlier builds never reply.
 const (
 	probeTimeout        = 700 * time.Millisecond // for one connection, including its handshake
 	askTimeout          = 900 * time.Millisecond // for all replies

@@ -143,16 +143,13 @@ func (c *Credentials) Dial(ctx context.Context, address, protocol string, want E
 	return conn, nil
 }
 
-// BulkClient completes the handshake of a bulk connection over raw. ok is false if the peer does not support
-// ALPNBulk. An older build chooses ALPNControl instead.
-func (c *Credentials) BulkClient(ctx context.Context, raw net.Conn, want Expect) (conn *tls.Conn, ok bool, err error) {
-	cfg := c.ClientTLS(ALPNBulk, want)
-	cfg.NextProtos = append(cfg.NextProtos, ALPNControl)
-	conn = tls.Client(raw, cfg)
+// BulkClient completes the handshake of a bulk connection over raw.
+func (c *Credentials) BulkClient(ctx context.Context, raw net.Conn, want Expect) (*tls.Conn, error) {
+	conn := tls.Client(raw, c.ClientTLS(ALPNBulk, want))
 	if err := conn.HandshakeContext(ctx); err != nil {
-		return nil, false, explainTLSError(err)
+		return nil, explainTLSError(err)
 	}
-	return conn, conn.ConnectionState().NegotiatedProtocol == ALPNBulk, c.trackConn(conn)
+	return conn, c.trackConn(conn)
 }
 
 // explainTLSError adds the likely cause to common certificate errors.

@@ -152,11 +152,7 @@ func New(ctx context.Context, cfg Config) (_ *Node, err error) {
 // Secure returns the transport.Config.Secure function for the credentials.
 func Secure(c *identity.Credentials) func(context.Context, net.Conn, transport.NodeID) (*tls.Conn, error) {
 	return func(ctx context.Context, raw net.Conn, id transport.NodeID) (*tls.Conn, error) {
-		conn, ok, err := c.BulkClient(ctx, raw, identity.Expect{ID: string(id)})
-		if err == nil && !ok {
-			err = transport.ErrNoRails
-		}
-		return conn, err
+		return c.BulkClient(ctx, raw, identity.Expect{ID: string(id)})
 	}
 }
 
