@@ -237,8 +237,7 @@ class State:
 
     @property
     def may_need_child(self) -> bool:
-        serving_count = sum(child.has_process for child in self.pool.children.values())
-        return serving_count < len(self.household.others)
+        return sum(child.has_process for child in self.pool.children.values()) < len(self.household.others)
 
     def may_try(self, plan: Plan, gpu: str) -> bool:
         """Returns False if a GPU has no worker for a plan, or its jobs have failed repeatedly in one way."""

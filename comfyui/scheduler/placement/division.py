@@ -31,6 +31,16 @@ class Team(NamedTuple):
     partners: tuple[Partner, ...]
     divides_tokens: bool = False
 
+    @property
+    def is_equal(self) -> bool:
+        """Whether all partners round like ComfyUI."""
+        return all(partner.is_equal for partner in self.partners)
+
+    @property
+    def decides_result(self) -> bool:
+        """Whether a step rounds differently if ComfyUI computes it without this team."""
+        return self.divides_tokens or not self.is_equal
+
     def list_shares(self) -> tuple[int, ...]:
         """Returns the percent of ComfyUI, and then that of each partner."""
         others = [partner.percent for partner in self.partners]

@@ -19,11 +19,10 @@ from ..timing.pace import Change
 from ..workers.job import Purpose
 from . import division, filters
 from .division import MAX_PARTNERS, Partner, Team
-from .routes import Engine, Option, Sharing, Timing
+from .routes import Engine, Option, Sharing, Timing, is_worth_sharing
 
 MIN_FURTHER_SPEEDUP = 1.05  # A further partner must make the prompt this much faster.
 MAX_EQUAL_RATIO = 1.1  # Equal GPUs whose times differ by less get equal shares of the tokens.
-MIN_STARTING_SAVED_SECONDS = 2 * route_times.CHILD_START_SECONDS  # A prompt that saves this much starts its children.
 
 
 def find_sharing(state: State, plan: Plan, by_place: Mapping[str, Option]) -> Sharing | None:
@@ -56,7 +55,7 @@ def explain_backoff(state: State, plan: Plan) -> str:
 
 
 def _rank(sharing: Sharing) -> tuple[bool, float, bool]:
-    return bool(sharing.cold_gpu), sharing.timing.seconds, not all(each.is_equal for each in sharing.team.partners)
+    return bool(sharing.cold_gpu), sharing.timing.seconds, not sharing.team.is_equal
 
 
 def _is_equal(state: State, gpu: GPU) -> bool:
@@ -89,8 +88,8 @@ def _share_tokens(state: State, plan: Plan, gpus: list[GPU], here: Timing) -> Sh
             continue
         partners = (_make_partner(state, gpu, percent) for gpu, percent in zip(gpus, division.share_tokens(chosen)))
         best = Sharing(Team(tuple(sorted(partners)), divides_tokens=True), timing)
-    if best is None or here.seconds - best.timing.seconds >= MIN_STARTING_SAVED_SECONDS:
-        return best
+    if best is None or is_worth_sharing(here.seconds, best.timing.seconds + route_times.CHILD_START_SECONDS):
+        return best  # Such a prompt starts its children.
     return best._replace(cold_gpu=next((gpu for gpu in best.team.list_gpus() if not _can_load(state, plan, gpu)), ""))
 
 
@@ -101,9 +100,8 @@ def _find_slowdown(state: State, plan: Plan, gpu: GPU) -> float:
 
 
 def _has_ready_child(state: State, gpu: str) -> bool:
-    worker = state.pool.find_worker(gpu)
     child = state.pool.find_own(gpu)
-    return child is not None and child.is_ready and worker.owns_gpu and worker.has_child
+    return child is not None and child.is_ready and state.pool.find_worker(gpu).has_child
 
 
 def _can_load(state: State, plan: Plan, gpu: str) -> bool:

@@ -35,8 +35,7 @@ def note_sampling(state: State, running: Running, event: events.SamplingEnded) -
     origin = origins.make_origin(state.household, event.place, event.engine)._replace(shares=event.shares)
     if (team := event.team) is not None:
         origin = origins.make_shared_origin(team)
-        may_differ = event.has_replaced_partner and (team.divides_tokens or not team.partners[0].is_equal)
-        if may_differ and not running.route.warning:
+        if event.has_replaced_partner and team.decides_result and not running.route.warning:
             warning = Reason.MAY_NOT_REPEAT(gpu=join_gpus(team.list_gpus()))
             running.route = dataclasses.replace(running.route, warning=warning)
     running.origins[event.node] = origin
