@@ -19,17 +19,18 @@ from ..node_outputs.outputs import replaced_code
 from ..prompts import graph
 from ..scheduler.gpus import GPU, Household, Identity
 from ..scheduler.placement import pins
+from ..scheduler.placement.division import Team
 from ..scheduler.queued import Queued
 from ..scheduler.retries.proofs import omit_numbers
-from ..scheduler.workers.job import Job, Reference
+from ..scheduler.workers.job import Job, Reference, Teams
 from ..workers.planning import files
 from ..workers.processes import repeats
 from ..workers.processes.repeats import OwnResult, Repeat
 from ..workers.protocol.messages import KernelFault
-from . import model_changes, rounding, status, verdict
+from . import divisions, model_changes, rounding, status, verdict
 from .built_in import BuiltInChecks
 from .model_changes import Histories, OwnModel
-from .references import describe_setup
+from .references import describe_division, describe_patches, describe_setup
 from .store import Outcome, StoredProofs, open_store
 from .verdict import Verdict
 
@@ -45,6 +46,7 @@ class Workflow(NamedTuple):
     model: str  # The name of its first diffusion model.
     key: str  # A stored outcome holds for all prompts with this key.
     setup: str  # An inconclusive check is repeated for other LoRAs, patches or guidance.
+    division: str = ""  # It is set if a team divides the tokens. A wrong division stays off for all prompts with it.
 
 
 class Finding(NamedTuple):
@@ -54,10 +56,16 @@ class Finding(NamedTuple):
     limit: float
     other_cause: str
     is_measured: bool = True  # If not, the node's result is lost or malformed, and other_cause names that node.
+    is_divided: bool = False  # ComfyUI's side has come from a team of tokens, to which this GPU belongs.
 
     @property
     def verdict(self) -> Verdict:
         return verdict.judge(self.error, bool(self.other_cause), self.limit)
+
+    @property
+    def is_wrong_division(self) -> bool:
+        """Another possible cause does not excuse a division, because turning it off costs only time."""
+        return self.is_divided and self.is_measured and self.verdict is not Verdict.PASSED
 
 
 class Checker:
@@ -67,6 +75,7 @@ class Checker:
         self.proofs = StoredProofs()
         self.histories = Histories()
         self._built_in = BuiltInChecks()
+        self._divisions = divisions.Divisions()
         self._latest: Workflow | None = None  # That of the latest prompt that ComfyUI has computed with its own models.
         self._kept: tuple[Reference, Workflow] | None = None  # The core's reference.
         self._household = Household()
@@ -76,11 +85,22 @@ class Checker:
 
     # The following methods are for ComfyUI's execution thread.
 
-    def note_workflow(self, item: Queued, is_divided: bool = False) -> bool:
+    def note_workflow(self, item: Queued, teams: Teams = ()) -> bool:
         if not self._household.gpus or not item.plan.loaders or item.plan.find_job() is None:
             return False
-        workflow = self._latest = _identify(item, is_divided)
+        workflow = self._latest = _identify(item, teams)
         return any(self._is_due(gpu, workflow) for gpu in self._with_workers)
+
+    def note_division(self, item: Queued) -> None:
+        self._divisions.note_prompt(item.id, _identify_division(item))
+
+    def explain_wrong_division(self, item: Queued) -> str:
+        return divisions.CLAUSE if divisions.has_failed(self._household.gpus, _identify_division(item)) else ""
+
+    def find_block_limit(self, patcher: Any, options: dict[str, Any]) -> float:
+        """Both GPUs have ComfyUI's flags, but may choose other types and other variants of its kernels."""
+        arithmetic = model_changes.describe_arithmetic(patcher, options)._replace(is_bf16=True)
+        return rounding.find_limit(1, arithmetic, arithmetic)
 
     def describe_model(self, patcher: Any, conditions: list[Any], options: dict[str, Any]) -> OwnModel:
         return self.histories.describe(patcher, conditions, options)
@@ -112,13 +132,16 @@ class Checker:
         household = self._household
         if (gpu := household.find(job.gpu)) is not None and job.reference is not None and job.plan.loaders:
             findings = self._compare(job, repeat, has_other_version)
-            if not repeat.is_partial or any(each.verdict is Verdict.FAILED for each in findings):
-                self._record(job, gpu, self._identify_reference(job.reference), findings)
+            workflow = self._identify_reference(job.reference)
+            if wrong := next((each for each in findings if each.is_wrong_division), None):
+                self._divisions.record_failure(gpu, workflow.model, workflow.division, wrong.error)
+            if not repeat.is_partial and not wrong or any(each.verdict is Verdict.FAILED for each in findings):
+                self._record(job, gpu, workflow, findings)
         return self.list_excluded(household.gpus)
 
     def _identify_reference(self, reference: Reference) -> Workflow:
         kept = self._kept
-        return kept[1] if kept is not None and kept[0] is reference else _identify(reference.item, reference.is_divided)
+        return kept[1] if kept is not None and kept[0] is reference else _identify(reference.item, reference.teams)
 
     def _compare(self, job: Job, repeat: Repeat, has_other_version: bool) -> list[Finding]:
         if not job.tries_steps:  # A proof has found all results bit-identical, unless the code was ComfyUI's after all.
@@ -128,6 +151,7 @@ class Checker:
         cause = "its version of ComfyUI" if has_other_version else _find_other_cause(job, repeat)
         replaced = next((label for label in own.code if not label.startswith(replaced_code.SETTING_PREFIX)), "")
         pack_code = f"the node {self.histories.pack_node}" if self.histories.pack_node else replaced
+        teams = dict(job.reference.teams)
         findings = []
         for node in sorted(job.reference.nodes & repeat.nodes.keys()):
             expected, found = own.nodes[node], repeat.nodes[node]
@@ -135,14 +159,17 @@ class Checker:
                 if expected.first_steps is None:
                     finding = _compare_outputs(expected, found, pack_code)
                 else:
-                    finding = _compare_forwards(expected, found["first_steps"], not job.is_guest and job.has_equal_gpu)
+                    is_equal = not job.is_guest and job.has_equal_gpu and (node not in teams or teams[node].is_equal)
+                    finding = _compare_forwards(expected, found["first_steps"], is_equal)
             except Exception:  # A worker's forward may have other shapes, and another PC may send any values.
                 log.debug("distorch: cannot compare a result of the check on %s", job.gpu, exc_info=True)
                 findings.append(Finding(None, 0.0, graph.describe_node(job.item.prompt, node), is_measured=False))
             else:
-                findings.append(finding._replace(other_cause=cause or finding.other_cause))
-        has_sampler = any(own.nodes[node].first_steps for node in job.reference.nodes & repeat.nodes.keys())
-        return findings if has_sampler or any(each.verdict is Verdict.FAILED for each in findings) else []
+                finding = finding._replace(other_cause=cause or finding.other_cause)
+                findings.append(_note_team(finding, teams[node], job.gpu) if node in teams else finding)
+        samplers = {node for node in job.reference.nodes & repeat.nodes.keys() if own.nodes[node].first_steps}
+        has_fault = any(each.verdict is Verdict.FAILED or each.is_wrong_division for each in findings)
+        return findings if has_fault or samplers and samplers >= teams.keys() else []
 
     def _record(self, job: Job, gpu: GPU, workflow: Workflow, findings: list[Finding]) -> None:
         if not findings:
@@ -208,12 +235,13 @@ class Checker:
     def _describe_gpu(self, gpu: GPU) -> dict[str, Any]:
         latest = self._latest
         unchecked, note = {}, None
-        if latest is not None and not _has_outcome(gpu.identity, latest):
+        if latest is not None and not self._has_outcome(gpu.identity, latest):
             note = self._find_attempt(gpu.identity, latest)
             unchecked[latest.model] = note or self._explain_wait(gpu.identity, latest)
         models = [latest.model] if latest else []
         entry = status.describe_gpu(gpu.name, open_store().list_for_gpu(gpu), models, unchecked, bool(note))
-        return {**entry, "lines": [*entry["lines"], *self._built_in.describe_images(gpu)]}
+        images = (*self._built_in.describe_images(gpu), *self._divisions.describe_images(gpu))
+        return {**entry, "lines": [*entry["lines"], *images]}
 
     def _explain_wait(self, gpu: Identity, workflow: Workflow) -> str:
         if gpu not in self._with_workers:
@@ -222,7 +250,12 @@ class Checker:
         return status.WAITS_FOR_IDLE if kept is not None and kept[1].key == workflow.key else status.WAITS_FOR_PROMPT
 
     def _is_due(self, gpu: Identity, workflow: Workflow) -> bool:
-        return self._find_attempt(gpu, workflow) is None and not _has_outcome(gpu, workflow)
+        return self._find_attempt(gpu, workflow) is None and not self._has_outcome(gpu, workflow)
+
+    def _has_outcome(self, gpu: Identity, workflow: Workflow) -> bool:
+        wanted = (gpu, workflow.model, workflow.key, "automatic")
+        has_own = any(outcome.key == wanted for outcome in open_store().list_outcomes(gpu))
+        return has_own or divisions.has_failed(self._household.gpus, workflow.division)
 
     def _find_attempt(self, gpu: Identity, workflow: Workflow) -> str | None:
         with self._attempts_lock:
@@ -233,19 +266,27 @@ class Checker:
             self._attempts.remove_if(lambda attempt, _: is_outdated(attempt[0]))
 
 
-def _identify(item: Queued, is_divided: bool) -> Workflow:
+def _identify(item: Queued, teams: Teams) -> Workflow:
     """A plan has no version key if no guest could run it. A division by tokens needs a check of its own."""
+    division = _identify_division(item) if teams else ""
     plan = item.plan
-    key = omit_numbers(plan.version_key)
-    key = key or graph.digest([plan.structure, [files.identify(plan.prompt[node]) for node in sorted(plan.movable)]])
-    key = graph.digest([key, "tokens"]) if is_divided else key
+    key = omit_numbers(plan.version_key) or graph.digest([plan.structure, _identify_files(item)])
+    key = graph.digest([key, division, describe_division(item, teams)]) if teams else key
     setup = graph.digest(sorted(describe_setup(item, sampler) for sampler in plan.loaders))
-    return Workflow(pins.name_model(plan) or "this workflow", key, setup)
+    return Workflow(pins.name_model(plan) or "this workflow", key, setup, division)
 
 
-def _has_outcome(gpu: Identity, workflow: Workflow) -> bool:
-    wanted = (gpu, workflow.model, workflow.key, "automatic")
-    return any(outcome.key == wanted for outcome in open_store().list_outcomes(gpu))
+def _identify_files(item: Queued) -> list[list[str]]:
+    return [files.identify(item.plan.prompt[node]) for node in sorted(item.plan.movable)]
+
+
+def _identify_division(item: Queued) -> str:
+    return graph.digest([_identify_files(item), describe_patches(item)])
+
+
+def _note_team(finding: Finding, team: Team, gpu: str) -> Finding:
+    """Only a member judges a division, because another GPU may round differently or be faulty itself."""
+    return finding._replace(other_cause="the division by tokens", is_divided=gpu in team.list_gpus())
 
 
 def _find_other_cause(job: Job, repeat: Repeat) -> str:

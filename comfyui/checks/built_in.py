@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 import posixpath
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from ..comfy_internals.host import running_prompt
@@ -59,21 +59,24 @@ class BuiltInChecks:
 
         A pass of this check does not cover the fault that another check has found.
         """
-        sources = {outcome.source for outcome in open_store().list_for_gpu(gpu) if not outcome.has_passed}
+        sources = {outcome.source for outcome in open_store().list_for_gpu(gpu) if outcome.blames_gpu}
         if not sources:
             return []
         since = self._pass_times.get(gpu.name, 0.0) if sources == {"built-in"} else 0.0
-        if not (names := list_images(_read_history(), gpu.name, since)):
-            return []
-        rest = f" and {len(names) - MAX_NAMED_IMAGES} more" if len(names) > MAX_NAMED_IMAGES else ""
-        return [f"Look at its results since its last pass: {', '.join(names[:MAX_NAMED_IMAGES])}{rest}."]
+        names = list_images(read_history(), gpu.name, since)
+        return [f"Look at its results since its last pass: {join_images(names)}."] if names else []
+
+
+def join_images(names: Sequence[str]) -> str:
+    rest = f" and {len(names) - MAX_NAMED_IMAGES} more" if len(names) > MAX_NAMED_IMAGES else ""
+    return ", ".join(names[:MAX_NAMED_IMAGES]) + rest
 
 
 def _find_outcome(gpu: GPU) -> Outcome | None:
     return next((each for each in open_store().list_outcomes(gpu.identity) if each.source == "built-in"), None)
 
 
-def _read_history() -> list[Mapping[str, Any]]:
+def read_history() -> list[Mapping[str, Any]]:
     queue = getattr(running_prompt.find_server(), "prompt_queue", None)
     if queue is None:
         return []
@@ -83,14 +86,20 @@ def _read_history() -> list[Mapping[str, Any]]:
 
 def list_images(history: Iterable[Mapping[str, Any]], gpu: str, since: float) -> list[str]:
     """Returns the output files of the prompts that a GPU has sampled, and that have ended after a time."""
-    names = []
-    for entry in history:
+
+    def is_suspect(entry: Mapping[str, Any]) -> bool:
         samplers = entry.get("distorch", {}).get("samplers", {})
-        if any(gpu in sampler["gpus"] for sampler in samplers.values()) and _find_end(entry) >= since:
-            lists = (listed for output in entry["outputs"].values() for listed in output.values())
-            items = (item for listed in lists if isinstance(listed, (list, tuple)) for item in listed)
-            files = (item for item in items if isinstance(item, dict) and "filename" in item)
-            names += [posixpath.join(str(file.get("subfolder") or ""), str(file["filename"])) for file in files]
+        return any(gpu in sampler["gpus"] for sampler in samplers.values()) and _find_end(entry) >= since
+
+    return list_files(filter(is_suspect, history))
+
+
+def list_files(history: Iterable[Mapping[str, Any]]) -> list[str]:
+    """Returns the output files of some entries of ComfyUI's history."""
+    lists = (listed for entry in history for output in entry["outputs"].values() for listed in output.values())
+    items = (item for listed in lists if isinstance(listed, (list, tuple)) for item in listed)
+    files = (item for item in items if isinstance(item, dict) and "filename" in item)
+    names = (posixpath.join(str(file.get("subfolder") or ""), str(file["filename"])) for file in files)
     return list(dict.fromkeys(names))
 
 

@@ -22,7 +22,7 @@ class Exclusions:
         """
         store = open_store()
         outcomes = store.list_outcomes()
-        failures = {each for each in outcomes if not each.has_passed and not each.is_overridden}
+        failures = {each for each in outcomes if each.blames_gpu and not each.is_overridden}
         if not failures:
             return []
         answer = gpus.read_nodes({})

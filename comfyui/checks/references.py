@@ -7,8 +7,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from ..prompts import graph
+from ..prompts import graph, sizes
 from ..scheduler.queued import Queued
+from ..scheduler.workers.job import Teams
 from ..workers.planning import files
 
 
@@ -34,3 +35,29 @@ def describe_setup(item: Queued, sampler: str) -> str:
     guidance = [item.prompt[node]["inputs"].get("guidance") for node in graph.ancestors(item.prompt, [sampler])[:-1]]
     models = [item.plan.digests[node] for node, _ in _list_model_links(item, sampler)]
     return graph.digest([item.prompt[sampler]["class_type"], models, guidance])
+
+
+def describe_patches(item: Queued) -> str:
+    """Returns a digest of the classes before the samplers, and of the files and menus that build their MODELs.
+
+    Numbers such as a LoRA's strength do not count, because they choose no other code.
+    """
+    samplers = item.plan.loaders
+    classes = {item.prompt[node]["class_type"] for node in graph.ancestors(item.prompt, samplers)}
+    inputs = (item.prompt[node]["inputs"] for sampler in samplers for node, _ in _list_model_links(item, sampler))
+    choices = {f"{name}={given}" for each in inputs for name, given in each.items() if isinstance(given, str | bool)}
+    return graph.digest([sorted(classes), sorted(choices)])
+
+
+def describe_division(item: Queued, teams: Teams) -> str:
+    """Returns a digest of each team's GPUs, and of those facts of its size that choose other rules or kernels.
+
+    A number of pixels counts by its power of two. The block check covers each exact size and each share.
+    """
+    described = []
+    for sampler, team in teams:
+        size = sizes.find_forward_size(item.prompt, sampler)
+        pixel_count = size.width * size.height * max(1, size.frames)
+        gpus = [partner.key for partner in team.partners]
+        described.append(graph.digest([gpus, pixel_count.bit_length(), size.frames > 1, size.images > 1]))
+    return graph.digest([sorted(described), item.plan.forwards_per_step > 1])

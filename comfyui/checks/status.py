@@ -34,6 +34,9 @@ MAX_MODELS = 3  # whose passes are shown
 def describe_outcome(outcome: Outcome) -> str:
     if outcome.source == "built-in":
         return f"In the built-in check, {outcome.model} {verdict.describe_error(outcome.error, 'the exact result')}."
+    if outcome.source == "division":
+        difference = verdict.describe_error(outcome.error, "the whole step")
+        return f"{outcome.model}: A step divided by tokens {difference}, so that workflow is no longer divided."
     return f"{outcome.model}: Its result {verdict.describe_error(outcome.error)}."
 
 
@@ -44,7 +47,7 @@ def describe_gpu(
 
     models are the latest workflow's files, and unchecked has a sentence for each without an outcome.
     """
-    if failures := [outcome for outcome in outcomes if not outcome.has_passed]:
+    if failures := [outcome for outcome in outcomes if outcome.blames_gpu]:
         is_used = all(outcome.is_overridden for outcome in failures)
         state, actions = (OVERRIDDEN, [EXCLUDE, AGAIN]) if is_used else (EXCLUDED, [USE, AGAIN])
         fix = BUILT_IN_FIX if any(outcome.source == "built-in" for outcome in failures) else FIX
@@ -62,6 +65,9 @@ def describe_gpu(
             lines.append(ROUNDING)
         elif any(o.source == "workflow" and (not models or o.model in models) for o in outcomes):
             lines.append(PASSED_WORKFLOW_CHECK)
+    if divisions := [outcome for outcome in outcomes if outcome.source == "division"]:
+        lines += map(describe_outcome, divisions)
+        actions = actions or [AGAIN]
     return {
         "name": name,
         "state": state,

@@ -34,8 +34,8 @@ class Outcome:
     pc: Identity
     model: str  # the file's name, or the layer of the built-in check
     revision: str  # changes when the file is replaced; each source has its own form
-    source: Literal["automatic", "built-in", "workflow"]
-    has_passed: bool  # False excludes the GPU, so it is only for an error that rounding does not explain
+    source: Literal["automatic", "built-in", "division", "workflow"]
+    has_passed: bool  # False is only for an error that rounding does not explain
     error: float | None  # relative L2; None if the PC's result is not finite
     time: float  # seconds since 1970
     is_overridden: bool = False  # the user uses the PC although it has failed
@@ -45,6 +45,11 @@ class Outcome:
         """A GPU has one outcome of the built-in check, so that another PC cannot fill the store."""
         subject = ("", "") if self.source == "built-in" else (self.model, self.revision)
         return self.pc, *subject, self.source
+
+    @property
+    def blames_gpu(self) -> bool:
+        """A wrong divided step turns off only that division. The GPU's own check then tells whether it is faulty."""
+        return not self.has_passed and self.source != "division"
 
     def to_json(self) -> dict[str, Any]:
         return {**vars(self), "pc": self.pc._asdict()}
@@ -83,7 +88,7 @@ class Store:
     def list_for_gpu(self, gpu: GPU) -> list[Outcome]:
         """Also returns the failures of its whole PC, because earlier releases stored none for single GPUs."""
         own = gpu.identity
-        failures = (outcome for outcome in self.list_outcomes() if not outcome.has_passed)
+        failures = (outcome for outcome in self.list_outcomes() if outcome.blames_gpu)
         return [
             *self.list_outcomes(own),
             *(each for each in failures if each.pc.includes(own)),
@@ -91,7 +96,7 @@ class Store:
 
     def is_excluded(self, gpu: GPU) -> bool:
         """Returns whether a GPU has a failure that the user has not overridden."""
-        return any(not outcome.has_passed and not outcome.is_overridden for outcome in self.list_for_gpu(gpu))
+        return any(outcome.blames_gpu and not outcome.is_overridden for outcome in self.list_for_gpu(gpu))
 
     def record(self, outcome: Outcome) -> None:
         """Replaces the outcome with the same key, and keeps its override. A full store evicts the oldest pass first."""
@@ -109,7 +114,7 @@ class Store:
             known = self.list_outcomes()
             self._write(
                 [
-                    dataclasses.replace(o, is_overridden=is_overridden) if o.pc == pc and not o.has_passed else o
+                    dataclasses.replace(o, is_overridden=is_overridden) if o.pc == pc and o.blames_gpu else o
                     for o in known
                 ]
             )

@@ -17,7 +17,7 @@ from ..scheduler import events
 from ..scheduler.queued import Outputs
 from ..scheduler.state import State
 from ..scheduler.workers import checks
-from ..scheduler.workers.job import Reference
+from ..scheduler.workers.job import Reference, Teams
 from ..workers.job_data import answers
 from ..workers.processes import repeats
 from ..workers.processes.repeats import OwnResult
@@ -36,32 +36,34 @@ CODERS = ("CLIPTextEncode", "VAEDecode", "VAEDecodeTiled")
 class ReferenceRecorder:
     """It follows one prompt that ComfyUI's own models compute. It copies the first steps, and shares the outputs."""
 
-    def __init__(self, dispatcher: Dispatcher, running: RunningPrompt, is_complete: bool) -> None:
+    def __init__(self, dispatcher: Dispatcher, running: RunningPrompt, is_complete: bool, teams: Teams = ()) -> None:
         self._dispatcher = dispatcher
         self._item = running.item
         self._loaded_files = running.loaded_files
         self._is_complete = is_complete
+        self._divided = {node for node, _ in teams}  # Their forwards are kept at any size. No other check covers them.
         self._free_bytes = answers.MAX_BYTES if is_complete else MAX_SPOT_CHECK_BYTES
         self._samplings: dict[str, OwnResult] = {}  # By node: its first sampling, without outputs.
 
     @classmethod
     def begin(
-        cls, dispatcher: Dispatcher, running: RunningPrompt, is_shared: bool = False, is_divided: bool = False
+        cls, dispatcher: Dispatcher, running: RunningPrompt, is_shared: bool = False, teams: Teams = ()
     ) -> ReferenceRecorder | None:
         """Returns None if no worker needs this prompt. One with shared steps can serve only for a spot check."""
         item = running.item
 
         def read(state: State) -> tuple[bool, bool]:
             needs_proof = not is_shared and checks.needs_proof(state, item.plan)
-            has_reference = checks.has_reference(state, item.plan, needs_proof, is_divided)
+            has_reference = checks.has_reference(state, item.plan, needs_proof, teams)
             return needs_proof, bool(checks.list_gpus(state)) and not has_reference
 
         needs_proof, is_wanted = dispatcher.query(read)
-        is_unchecked = dispatcher.checks.note_workflow(item, is_divided)
-        return cls(dispatcher, running, needs_proof) if is_wanted and (needs_proof or is_unchecked) else None
+        is_unchecked = dispatcher.checks.note_workflow(item, teams)
+        return cls(dispatcher, running, needs_proof, teams) if is_wanted and (needs_proof or is_unchecked) else None
 
     def handle(self, node: str, call: Call, run: first_steps.Run = Call.run) -> Any:
-        if call.method != keys.SAMPLING or node in self._samplings or self._free_bytes <= 0:
+        is_divided = node in self._divided
+        if call.method != keys.SAMPLING or node in self._samplings or self._free_bytes <= 0 and not is_divided:
             return run(call)
         models = []
 
@@ -70,7 +72,7 @@ class ReferenceRecorder:
 
         value, steps = first_steps.record(call, self._is_complete, describe_model, run)
         with logging_errors():
-            if self._reserve(steps):
+            if self._reserve(steps) or is_divided:
                 self._samplings[node] = OwnResult([], steps, next(iter(models), None))
         return value
 
@@ -80,12 +82,10 @@ class ReferenceRecorder:
         if steps is not None and steps["forward"] is not None:
             steps["forward"] = first_steps.select_rows(steps["forward"], conditions, images)
 
-    def finish(
-        self, computed: Set[str], find_outputs: Callable[[str], Outputs | None], is_divided: bool = False
-    ) -> None:
+    def finish(self, computed: Set[str], find_outputs: Callable[[str], Outputs | None], teams: Teams = ()) -> None:
         """Offers the results if all samplers are among computed, the nodes that have run in this prompt.
 
-        For is_divided, see Reference.
+        For teams, see Reference.
         """
         plan = self._item.plan
         planned = plan.find_job()
@@ -102,9 +102,7 @@ class ReferenceRecorder:
         if self._is_complete or nodes:
             stamps = self._loaded_files.list_stamps({node: self._item.prompt[node] for node in plan.digests})
             own = repeats.OwnResults(results, self._dispatcher.effects.replaced_code.describe(), stamps)
-            self._dispatcher.post(
-                events.ReferenceMade(Reference(self._item, own, nodes, self._is_complete, is_divided))
-            )
+            self._dispatcher.post(events.ReferenceMade(Reference(self._item, own, nodes, self._is_complete, teams)))
 
     def _reserve(self, value: Any) -> bool:
         """Returns False if the reference has no space for a value."""

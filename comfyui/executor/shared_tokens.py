@@ -5,8 +5,10 @@
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import logging
+import math
 import time
 from collections.abc import Hashable, Iterator
 from typing import Any
@@ -15,6 +17,7 @@ import comfy.model_management
 
 from ..comfy_internals.host import speed
 from ..gain import wording
+from ..scheduler.queued import Queued
 from ..scheduler.reasons import Reason
 from ..shared_forward import block_check, blocks, exchange, state, steps
 from ..shared_forward.block_check import BlockCheck, TooSlow
@@ -26,8 +29,7 @@ from .shared_steps import Outputs, SharedSampling, Step
 
 log = logging.getLogger("distorch")
 
-# In its first step, a child loads weights and may compile kernels. ComfyUI waits for it as if it saved so much.
-FIRST_STEP_SECONDS = 30.0
+JUDGED_STEPS = 2  # The division ends if so many consecutive steps are no faster than whole ones.
 MAX_ERROR_CHARACTERS = 200
 FURTHER_INPUTS = frozenset({"control", "area"})  # These fields of a condition change the arguments of the blocks.
 
@@ -35,17 +37,25 @@ FURTHER_INPUTS = frozenset({"control", "area"})  # These fields of a condition c
 class SharedTokens(SharedSampling):
     """After any failure, ComfyUI computes the failed step and all later ones whole."""
 
-    _exchange: Exchange | None = None
-    _member: Member | None = None
-    _descriptions: tuple[Hashable, ...] = ()  # See blocks.describe_blocks.
-    _forward_seconds = 0.0  # ComfyUI's time for a whole forward, from the block check.
-    _whole_step_seconds = 0.0  # The same for all forwards of the latest step.
+    def __init__(self, item: Queued, *args: Any) -> None:
+        """The further arguments are those of SharedSampling."""
+        super().__init__(*args)
+        self.has_divided_first_call = False  # A reference keeps that call of the model.
+        self._item = item
+        self._call_count = 0
+        self._exchange: Exchange | None = None
+        self._member: Member | None = None
+        self._descriptions: tuple[Hashable, ...] = ()  # See blocks.describe_blocks.
+        self._whole_step_seconds = 0.0  # ComfyUI's time for the latest step alone, from the block check.
+        # Of the latest steps: the seconds beyond ComfyUI's share of that time.
+        self._delays = collections.deque([0.0] * JUDGED_STEPS, JUDGED_STEPS)
 
     def _find_obstacle(self, guider: Any) -> str:
         if obstacle := super()._find_obstacle(guider):
             return obstacle
         options = getattr(guider, "model_options", guider.model_patcher.model_options)["transformer_options"]
         cause = blocks.find_obstacle(guider.model_patcher.model.diffusion_model, options)
+        cause = cause or self._dispatcher.checks.explain_wrong_division(self._item)
         return Reason.TOKENS_REFUSED(cause=cause) if cause else ""
 
     def _end(self, cause: Unusable) -> None:
@@ -54,6 +64,12 @@ class SharedTokens(SharedSampling):
         self._exchange = None
         self._member = None
         super()._end(cause)
+
+    def _compute_step(self, *args: Any, **kwargs: Any) -> Any:
+        outputs = super()._compute_step(*args, **kwargs)
+        self._call_count += 1
+        self.has_divided_first_call |= self._call_count == 1 and self.is_divided
+        return outputs
 
     def _compute(self, step: Step) -> Outputs:
         if not any(step.conds):
@@ -70,17 +86,21 @@ class SharedTokens(SharedSampling):
         """Returns None if a child is not ready for this step."""
         if self._exchange is not None:
             waits = self._exchange.waited_seconds[1:]
-            self._links[waits.index(max(waits))].confirm_wait(self._saved_seconds, sum(waits))
+            self._links[waits.index(max(waits))].confirm_wait(self._expect_saving(), min(self._delays))
         if not all(link.join() for link in self._links):
             return None
         start = time.perf_counter()
         with self._explaining():
             self._member = self._member or self._invite()
-            outputs = self._compute_together(self._member, step)
-        self._whole_step_seconds = self._forward_seconds * self._member.forward_count
+            check = self._prepare_check(combination := self._describe_combination(step), step)
+            outputs = self._compute_together(self._member, step, check)
+            self._forecast_whole_step(combination, self._member.value_count, check)
         self._saved_seconds += self._expect_saving()
+        own_seconds = self._whole_step_seconds - self._expect_saving()
+        self._delays.append(time.perf_counter() - start - own_seconds if self.is_divided and check is None else 0.0)
         if self._exchange is not None and not self.is_divided:  # Loading says nothing about later steps.
             self._exchange.waited_seconds = [0.0] * (1 + len(self._links))
+            self._dispatcher.checks.note_division(self._item)
         self.is_divided = True
         names = (wording.THIS_GPU, *(link.partner.gpu for link in self._links))
         self._record_step(dict(zip(names, self._team.list_shares())), start)
@@ -100,13 +120,19 @@ class SharedTokens(SharedSampling):
             exchange.unlink(address)
         return Member(patcher, self._exchange, shares)
 
-    def _compute_together(self, member: Member, step: Step) -> Outputs:
-        combination = self._describe_combination(step)
-        checked = state.checked_combinations
-        self._forward_seconds = checked.use(combination) or 0.0
-        kinds = [] if self._forward_seconds else block_check.number_kinds(self._descriptions)
-        check = BlockCheck(kinds, all(each.is_equal for each in self.team.partners)) if kinds else None
+    def _prepare_check(self, combination: Hashable, step: Step) -> BlockCheck | None:
+        """Returns None if a combination has passed. Only the tokens of unequal partners add their GPUs' rounding."""
+        if state.checked_combinations.use(combination) is not None:
+            return None
+        max_error = block_check.MAX_ERROR
+        if percent := sum(partner.percent for partner in self.team.partners if not partner.is_equal):
+            limit = self._dispatcher.checks.find_block_limit(self._guider.model_patcher, step.options)
+            max_error = max(max_error, limit * math.sqrt(percent / 100))
+        return BlockCheck(block_check.number_kinds(self._descriptions), max_error)
+
+    def _compute_together(self, member: Member, step: Step, check: BlockCheck | None) -> Outputs:
         free_bytes = int(self._guider.model_patcher.get_free_memory(step.x.device))
+        kinds = list(check.kinds) if check else []
         sent = steps.TokenStep(
             conditions=step.names, x=step.x, timestep=step.timestep, free_bytes=free_bytes, block_kinds=kinds
         )
@@ -115,12 +141,17 @@ class SharedTokens(SharedSampling):
         with member.dividing(free_bytes, check):
             outputs = step.compute()
         self._await_answers()  # A child may still report a denied action, a failed kernel or another variable.
-        if check is not None and member.forward_count:
-            check.judge()
-            self._forward_seconds = checked[combination] = check.whole_seconds
-        if not member.forward_count and not self.is_divided:
+        if not member.value_count and not self.is_divided:
             raise Refused("none of its blocks gets enough tokens")
         return outputs
+
+    def _forecast_whole_step(self, combination: Hashable, value_count: int, check: BlockCheck | None) -> None:
+        """Scales the block check's time, because a combination covers reference images of any size. Raises TooSlow."""
+        checked = state.checked_combinations
+        if check is not None and value_count:
+            check.judge()
+            checked[combination] = check.whole_seconds / value_count
+        self._whole_step_seconds = value_count * checked.get(combination, 0.0)
 
     def _describe_combination(self, step: Step) -> Hashable:
         """Returns the facts on which a block check depends. A text's length and a LoRA's values are not among them."""
@@ -135,9 +166,12 @@ class SharedTokens(SharedSampling):
         return self._whole_step_seconds * (100 - self._team.list_shares()[0]) / 100
 
     def _weigh(self, further_seconds: float = 0.0) -> tuple[float, float]:
-        """Returns the seconds that the partners will have saved after this step, and ComfyUI's waits for them."""
+        """Returns the seconds that the partners will have saved after this step, and ComfyUI's waits for them.
+
+        In its first step, a child loads weights and may compile kernels, so only a stall ends that wait.
+        """
         waited_seconds = further_seconds + (sum(self._exchange.waited_seconds) if self._exchange else 0.0)
-        return self._saved_seconds + self._expect_saving() if self.is_divided else FIRST_STEP_SECONDS, waited_seconds
+        return self._saved_seconds + self._expect_saving() if self.is_divided else math.inf, waited_seconds
 
     def _await_answers(self) -> None:
         for link in self._links:

@@ -5,7 +5,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+import ast
+import functools
+import inspect
+import types
+from collections.abc import Hashable, Iterable
 from typing import Any
 
 import torch
@@ -13,6 +17,7 @@ import torch
 from ..comfy_internals.host import speed
 
 MEMORY_STATE = ("_", "comfy_")  # ComfyUI's memory manager sets the attributes with these prefixes.
+MAX_METHODS = 1024  # Whose sources stay cached.
 
 
 def list_blocks(model: torch.nn.Module) -> list[tuple[str, torch.nn.Module]]:
@@ -53,9 +58,57 @@ def find_obstacle(model: torch.nn.Module, options: dict[str, Any]) -> str:
         attributes = vars(module)
         if attributes.get(speed.COMPILED_CALL) or speed.uncompiled(module) is not module:
             return "it is compiled"
-        if attributes.get("quant_format") == "nvfp4" and getattr(module, "input_scale", None) is None:
-            return "an NVFP4 layer takes its scale from all tokens"
         if type(module).__name__ == "ComfyAttention" and attributes.get("function") and speed.OVERRIDE not in options:
             return "its file selects an attention kernel"
     # Members could decide differently about a cache, and a repeated step would find it half filled.
-    return "it keeps a cache between steps" if any("cache" in name for name in vars(model)) else ""
+    by_class = {type(module): module for module in (model, *(block for _, block in list_blocks(model)))}
+    if any(map(_keeps_state, by_class.values())):
+        return "it keeps a cache between steps"
+    return find_layer_obstacle(model.modules())
+
+
+def find_layer_obstacle(layers: Iterable[torch.nn.Module]) -> str:
+    """Is like find_obstacle, but its result depends on the GPU. One without NVFP4 products dequantises the weights."""
+    for layer in layers:
+        is_multiplied = vars(layer).get("quant_format") == "nvfp4" and not vars(layer).get("_full_precision_mm")
+        if is_multiplied and getattr(layer, "input_scale", None) is None:
+            return "an NVFP4 layer takes its scale from all tokens"
+    return ""
+
+
+def _keeps_state(module: torch.nn.Module) -> bool:
+    """Returns whether a module's forward, or a method that it reaches, assigns to an attribute of that module."""
+    owners = [vars(each) for each in (module, *type(module).__mro__) if each not in torch.nn.Module.__mro__]
+    pending = ["forward"]
+    reached = set(pending)
+    while pending:
+        name = pending.pop()
+        for function in (getattr(owner[name], "__func__", owner[name]) for owner in owners if name in owner):
+            if isinstance(function, types.FunctionType):
+                assigns, names = _read_method(inspect.unwrap(function).__code__)
+                if assigns:
+                    return True
+                pending += names - reached
+                reached |= names
+    return False
+
+
+@functools.lru_cache(MAX_METHODS)
+def _read_method(code: types.CodeType) -> tuple[bool, frozenset[str]]:
+    """Returns whether a method assigns to an attribute of self or to its items, and the attributes that it names."""
+    try:
+        source = inspect.getsource(code)
+        tree = ast.parse(f"if True:\n{source}" if source[0].isspace() else source)
+    except (OSError, SyntaxError):  # Generated code has no source.
+        return False, frozenset()
+    accesses = [node for node in ast.walk(tree) if isinstance(node, ast.Attribute | ast.Subscript)]
+    own = [node for node in accesses if _find_root(node) == "self"]
+    names = frozenset(node.attr for node in own if isinstance(node, ast.Attribute))
+    return any(not isinstance(node.ctx, ast.Load) for node in own), names
+
+
+def _find_root(node: ast.expr) -> str:
+    """Returns the variable at which a chain of attributes and items begins, or ""."""
+    while isinstance(node, ast.Attribute | ast.Subscript):
+        node = node.value
+    return node.id if isinstance(node, ast.Name) else ""

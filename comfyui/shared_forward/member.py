@@ -30,7 +30,8 @@ class Member:
     """It serves one sampling. Each member makes the same calls of the model, with the same inputs."""
 
     def __init__(self, patcher: Any, exchange: Exchange, shares: Sequence[int]) -> None:
-        self.forward_count = 0  # Of the latest step's forwards that had a divided block.
+        """Raises Refused if this GPU cannot compute a part of the tokens, although ComfyUI's can."""
+        self.value_count = 0  # Of the tensors that the latest step has divided. Its time is about proportional.
         self._patcher = patcher
         self._model = patcher.model.diffusion_model
         self._group = tokens.Group(exchange.rank, shares, exchange, rules.dispatch)
@@ -38,7 +39,8 @@ class Member:
         self._layers = list(filter(blocks.is_linear, self._model.modules()))
         self._check: BlockCheck | None = None
         self._restorers = contextlib.ExitStack()  # They run at the end of a forward.
-        self._has_divided = False  # In the running forward.
+        if cause := blocks.find_layer_obstacle(self._layers):
+            raise Refused(cause)
 
     @contextlib.contextmanager
     def dividing(self, free_bytes: int, check: BlockCheck | None) -> Iterator[None]:
@@ -46,8 +48,10 @@ class Member:
 
         free_bytes is ComfyUI's free GPU memory, by which all members then batch the conditions.
         """
-        self.forward_count = 0
+        self.value_count = 0
         self._check = check
+        dispatch = rules.dispatch if check is None else functools.partial(_check_operation, check)
+        self._group = self._group._replace(dispatch=dispatch, run_outside=check.run_outside if check else None)
         try:
             with contextlib.ExitStack() as stack:
                 self._intercept_model(stack, free_bytes)
@@ -64,7 +68,7 @@ class Member:
         for index, block in enumerate(self._blocks):
             _intercept(stack, block, "forward", functools.partial(self._run_block, index))
         for layer in self._layers:
-            _intercept(stack, layer, "forward", _run_layer)
+            _intercept(stack, layer, "forward", functools.partial(_run_checked, _run_layer, layer))
         # An MLP calls this function instead of its last layer. Its kernels are no operations of PyTorch.
         _intercept(stack, comfy.ops, "linear_input_act", _run_fused_layer)
         # The model compiler expects equal allocations in each forward, and its CUDA graphs would omit the exchanges.
@@ -72,13 +76,10 @@ class Member:
 
     def _run_forward(self, forward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if (options := kwargs.get("transformer_options")) is not None:
-            override = functools.partial(attention.override, options.get(speed.OVERRIDE))
+            override = functools.partial(_run_checked, attention.override, None, options.get(speed.OVERRIDE))
             kwargs["transformer_options"] = {**options, speed.OVERRIDE: override}
-        self._has_divided = False
         with tokens.activating(self._group), contextlib.ExitStack() as self._restorers:
-            output = tokens.gather(forward(*args, **kwargs))
-        self.forward_count += self._has_divided
-        return output
+            return tokens.gather(forward(*args, **kwargs))
 
     def _run_block(self, index: int, forward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Divides the first long argument of the form [batch, tokens, features], unless one is divided already.
@@ -95,6 +96,7 @@ class Member:
         x = next((each for each in tensors if each.ndim == 3 and each.shape[1] >= MIN_TOKENS), None)
         if x is None:
             return forward(*args, **kwargs)
+        self.value_count += x.numel()
         if isinstance(x, Divided) or _has_one_owner(x):
             self._restorers.callback(_restore, [_divide_in_place(x)])
             return self._run_divided(index, forward, (args, kwargs))
@@ -106,7 +108,6 @@ class Member:
         return result
 
     def _run_divided(self, index: int, forward: Callable[..., Any], call: Call) -> Any:
-        self._has_divided = True
         if self._check is None:
             return forward(*call[0], **call[1])
         return self._check.run(index, self._blocks[index], forward, call)
@@ -121,6 +122,20 @@ def _intercept(stack: contextlib.ExitStack, owner: Any, name: str, wrapper: Call
         stack.callback(attributes.pop, name)
     else:
         stack.callback(attributes.update, {name: own})
+
+
+def _run_checked(function: Callable[..., Any], layer: object, /, *args: Any, **kwargs: Any) -> Any:
+    """Runs a layer or an attention, under the block check if this step has it."""
+    group = tokens.active()
+    if group is None or group.run_outside is None:
+        return function(*args, **kwargs)
+    return group.run_outside((function.__name__, getattr(layer, "out_features", None)), layer, function, (args, kwargs))
+
+
+def _check_operation(check: BlockCheck, op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    if op.overloadpacket is torch.ops.aten.empty_like:  # Its values are arbitrary.
+        return rules.dispatch(op, args, kwargs)
+    return check.run_outside(op, None, lambda *args, **kwargs: rules.dispatch(op, args, kwargs), (args, kwargs))
 
 
 def _has_one_owner(tensor: torch.Tensor) -> bool:
@@ -172,4 +187,4 @@ def _run_layer(forward: Callable[..., Any], x: Any, *args: Any, **kwargs: Any) -
 
 
 def _run_fused_layer(function: Callable[..., Any], layer: Any, x: Any, *args: Any, **kwargs: Any) -> Any:
-    return _run_layer(functools.partial(function, layer), x, *args, **kwargs)
+    return _run_checked(_run_layer, layer, functools.partial(function, layer), x, *args, **kwargs)

@@ -11,5 +11,5 @@ from ..lru import LRU
 
 MAX_COMBINATIONS = 64
 
-# They have passed the block check. Each has the seconds of its whole forward.
+# They have passed the block check. Each has the seconds of a whole step, divided by its Member.value_count.
 checked_combinations: LRU[Hashable, float]

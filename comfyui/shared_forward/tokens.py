@@ -37,6 +37,7 @@ class Group(NamedTuple):
     shares: Sequence[int]
     exchange: Exchange
     dispatch: Callable[[Any, tuple[Any, ...], dict[str, Any]], Any]  # It runs an operation on divided tensors.
+    run_outside: Callable[..., Any] | None = None  # It is BlockCheck.run_outside in a step with that check.
 
 
 _ACTIVE: contextvars.ContextVar[Group | None] = contextvars.ContextVar("distorch_group", default=None)

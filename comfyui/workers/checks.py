@@ -10,7 +10,7 @@ from typing import Any, Protocol
 
 from ..scheduler.gpus import GPU, Household
 from ..scheduler.queued import Queued
-from ..scheduler.workers.job import Job, Reference
+from ..scheduler.workers.job import Job, Reference, Teams
 from .processes.repeats import Repeat
 from .protocol.messages import KernelFault
 
@@ -38,8 +38,17 @@ class Checks(Protocol):
     def list_excluded(self, gpus: Sequence[GPU]) -> tuple[str, ...]:
         """Returns the names of the GPUs that have failed a check."""
 
-    def note_workflow(self, item: Queued, is_divided: bool = False) -> bool:
+    def note_workflow(self, item: Queued, teams: Teams = ()) -> bool:
         """Is called before ComfyUI's own models compute a prompt. Returns whether a GPU is due for its spot check."""
+
+    def note_division(self, item: Queued) -> None:
+        """Is called at a sampler's first divided step, so that a failed check can name that prompt's images."""
+
+    def explain_wrong_division(self, item: Queued) -> str:
+        """Returns a clause if a spot check has found a prompt's division by tokens wrong, or ""."""
+
+    def find_block_limit(self, patcher: Any, options: dict[str, Any]) -> float:
+        """Returns the largest relative L2 error that rounding explains in one block on two unequal GPUs of a PC."""
 
     def describe_model(self, patcher: Any, conditions: list[Any], options: dict[str, Any]) -> object:
         """Returns what conclude must know about ComfyUI's MODEL. It is called during a reference's first forward."""

@@ -355,6 +355,8 @@ _SWITCH_READS = [
         "cleanup_prefetch_queues()"),
     *declare(Feature.LOOKAHEAD, Use.READ, "a repeated block must not get its LoRA twice", "comfy.ops",
         "._prefetch", ".xfer_dest", ".signature", ".resident", "._lowvram_function"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "a dequantised NVFP4 layer needs no scale of all tokens", "comfy.ops",
+        "._full_precision_mm optional"),
     *declare(Feature.LOOKAHEAD, Use.READ, _IN_PLACE, "torch._C", "_storage_Use_Count"),
     *declare(Feature.LOOKAHEAD, Use.READ, _IN_PLACE, "torch:Tensor", "_use_count"),
     *declare(Feature.PACK, Use.READ, "a block's arguments are nested", "torch.utils", "_pytree"),

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import concurrent.futures
+import functools
 import logging
 from collections.abc import Callable, Collection
 from typing import TypeVar
@@ -78,8 +79,9 @@ class WayChooser:
         running = self._running
         placement = placed.placement
         if placement is None:
+            make_tokens = functools.partial(SharedTokens, self._item)
             samplings = {
-                node: (SharedTokens if team.divides_tokens else SharedRows)(
+                node: (make_tokens if team.divides_tokens else SharedRows)(
                     dispatcher, self._keys, self._tracer, node, team
                 )
                 for node, team in placed.teams

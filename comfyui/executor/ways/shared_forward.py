@@ -14,12 +14,14 @@ from ...scheduler import events
 from ...scheduler.placement.routes import Engine
 from ...scheduler.queued import Inputs
 from ...scheduler.timing.forecast import HERE
+from ...scheduler.workers.job import Teams
 from ..counting import Counter
 from ..driver.dispatcher import Dispatcher
 from ..local import Call
 from ..reference import ReferenceRecorder
 from ..running import RunningPrompt
 from ..shared_steps import SharedSampling
+from ..shared_tokens import SharedTokens
 from .way import FindOutputs, Way
 
 
@@ -38,8 +40,7 @@ class SharedForward(Way):
         self._dispatcher.post(events.TurnPlaced())
         teams = [sampling.team for sampling in self._samplings.values()]
         self._running.partners.update(partner.gpu for team in teams for partner in team.partners)
-        is_divided = any(team.divides_tokens for team in teams)
-        self._reference = ReferenceRecorder.begin(self._dispatcher, self._running, True, is_divided)
+        self._reference = ReferenceRecorder.begin(self._dispatcher, self._running, True, self._list_token_teams())
 
     async def run_node(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
         with call_cache.handling(self._make_handler(node)), self._counter.counting():
@@ -67,6 +68,9 @@ class SharedForward(Way):
             for node, sampling in self._samplings.items():
                 if sampling.first_own_rows is not None:
                     self._reference.keep_only_rows(node, *sampling.first_own_rows)
-            divided = [each for each in self._samplings.values() if each.team.divides_tokens and each.is_divided]
-            is_divided = any(not each.has_replaced_partner for each in divided)
-            self._reference.finish(computed, find_outputs, is_divided)
+            self._reference.finish(computed, find_outputs, self._list_token_teams(has_run=True))
+
+    def _list_token_teams(self, has_run: bool = False) -> Teams:
+        """With has_run, it returns only the teams that have computed their samplers' first calls."""
+        by_tokens = ((node, each) for node, each in self._samplings.items() if isinstance(each, SharedTokens))
+        return tuple((node, each.team) for node, each in by_tokens if each.has_divided_first_call or not has_run)

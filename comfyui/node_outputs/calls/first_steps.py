@@ -23,7 +23,6 @@ log = logging.getLogger("distorch")
 REPORT_COUNT = 3  # A sampler reports a step before it updates the latent, so the third report has two updates.
 # This factor changes enough bits of a latent in 16 bits that each later operation rounds differently.
 DISTURBANCE = 1 + 2**-10
-MAX_LATENT_BYTES = 32 << 20  # Of a kept forward, which has about three latents.
 
 OnForward = Callable[[Any, list[Any], dict[str, Any]], None]  # It gets a MODEL, its conditions and its options.
 Run = Callable[[Call], Any]  # It computes a call, and returns its value.
@@ -120,7 +119,7 @@ def _copy_forward(
     model, conds, x, sigma, options = arguments
     guider = call.args[0]
     patcher = guider.model_patcher
-    if model is not patcher.model or x.numel() * x.element_size() > MAX_LATENT_BYTES:
+    if model is not patcher.model:
         return
     function = _find_sampling_function(call)
     cause = model_setup.find_patch(patcher, options)

@@ -23,7 +23,7 @@ from ..retries import backoffs, failures, proofs
 from ..retries.backoffs import Attempt, Scope
 from ..state import State
 from . import jobs
-from .job import Job, Phase, Purpose, Reference
+from .job import Job, Phase, Purpose, Reference, Teams
 
 SPOT_CHECK_SECONDS = 3600.0  # A PC has this long to copy and load a workflow's files, and to make its first steps.
 
@@ -91,10 +91,12 @@ def needs_proof(state: State, plan: Plan) -> bool:
     return any(filters.lacks_only_proof(state, plan, gpu) for gpu in state.household.others)
 
 
-def has_reference(state: State, plan: Plan, is_complete: bool, is_divided: bool = False) -> bool:
+def has_reference(state: State, plan: Plan, is_complete: bool, teams: Teams = ()) -> bool:
     """Returns whether the kept reference can stand for a prompt."""
     kept = state.proofs.reference
-    if kept is None or is_complete and not kept.is_complete or is_divided and not kept.is_divided:
+    if kept is None or is_complete and not kept.is_complete:
+        return False
+    if (teams or kept.teams) and (kept.teams, kept.item.plan.shape) != (teams, plan.shape):
         return False
     return len({(each.version_key, each.structure, each.weights) for each in (kept.item.plan, plan)}) == 1
 

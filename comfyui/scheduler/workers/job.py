@@ -11,11 +11,14 @@ from typing import TYPE_CHECKING
 
 from ...prompts.graph import Link, ancestors
 from ...prompts.plan import NO_JOB, Cut, JobPlan, Plan, WorkerKind
+from ..placement.division import Team
 from ..retries.failures import Failure
 from ..timing.pace import Change, Pace
 
 if TYPE_CHECKING:
     from ..queued import Queued
+
+Teams = tuple[tuple[str, Team], ...]  # Each sampler with its team.
 
 
 class Purpose(enum.Enum):
@@ -65,7 +68,7 @@ class Reference:
     results: object  # Of its nodes. Only the driver reads them.
     nodes: frozenset[str]  # A spot check compares these.
     is_complete: bool  # It has all results, as a worker with other code needs them.
-    is_divided: bool = False  # A team has divided its forwards by tokens, so the repeat also checks that division.
+    teams: Teams = ()  # They have divided the kept forwards by tokens, so the repeat checks that division.
 
 
 @dataclasses.dataclass(eq=False)

@@ -5,9 +5,10 @@
 
 import os
 import signal
+import unittest
 
 import script
-from rig import NEW_SETUP
+from rig import NEW_SETUP, Rig
 from rig.scene import MAX_ROUNDING, SharedRig, measure_error
 from rig.workflows import LORA, MODEL, STEPS, find_seed, make_prompt, make_sampler, node
 
@@ -172,9 +173,10 @@ class Tokens(SharedRig):
         super().setUpClass()
         cls.rig.warm_up(make_prompt())
         cls.rig.write_settings(NEW_SETUP)
-        cls.comfyui.request("/probe/share-single-images", {"is_on": False})
 
     def setUp(self):
+        self.comfyui.request("/probe/restore", {})
+        self.comfyui.request("/probe/share-single-images", {"is_on": False})
         self.share()
         self.comfyui.request("/distorch/retry", {})
         self.rig.settle()
@@ -213,6 +215,61 @@ class Tokens(SharedRig):
             before = count_passes()
             self.comfyui.run(make_large_prompt(sampler=make_sampler(steps=2, sampler_name="euler_ancestral")))
             await_pass(before)
+
+    def test_a_wrong_division_is_turned_off_and_names_its_image_but_excludes_no_gpu(self):
+        def make_own_prompt():
+            return make_large_prompt(model=node("UNETLoader", unet_name=MODEL, weight_dtype="fp8_e4m3fn_fast"))
+
+        def read_check():
+            return self.rig.plan(0.5)["status"]["checks"][0]
+
+        self.comfyui.request("/probe/spoil-divided-forwards", {})
+        wrong = self.comfyui.run(make_own_prompt())
+        self.assertEqual(self.list_gpus(wrong), self.both, self.comfyui.read_log())
+        sentence = f"These divided results may be wrong: {wrong.files[0]['filename']}."
+        self.comfyui.wait_until("the check names the image", lambda: sentence in read_check()["lines"])
+        self.addCleanup(self.comfyui.request, "/distorch/check-status", {"pc": self.rig.helper, "action": "again"})
+        self.assert_stays(make_own_prompt(), "a divided step has differed from the whole one")
+        self.comfyui.request("/distorch/retry", {})
+        self.assertEqual(self.list_gpus(self.comfyui.run(make_large_prompt())), self.both, self.comfyui.read_log())
+
+    def time_steps(self, whole_seconds, seconds):
+        self.comfyui.request("/probe/time-divided-steps", {"whole_seconds": whole_seconds, "seconds": seconds})
+
+    def count_divided_steps(self, seconds):
+        """seconds has the time of each step if it is divided. A whole one takes an hour."""
+        self.time_steps(3600, seconds)
+        prompt = make_large_prompt(sampler=make_sampler(steps=len(seconds)))
+        start = len(self.comfyui.read_events())
+        result = self.comfyui.run(prompt)
+        self.assertEqual((self.list_gpus(result), result.local_steps), (self.both, len(seconds)))
+        self.assert_like_alone(prompt, result)
+        count = sum(event["kind"] == "divided step" for event in self.comfyui.read_events()[start:])
+        self.assertEqual("may not repeat" in result.history["distorch"]["warning"], count < len(seconds))
+        return count
+
+    def test_first_steps_that_are_no_faster_than_whole_ones_leave_the_rest_undivided(self):
+        self.assertEqual(self.count_divided_steps([3600] * 5), 3)
+        self.assertIn("ComfyUI is faster than waiting", self.rig.read_status()["note"])
+
+    def test_a_game_ends_the_division_but_loading_and_one_slow_step_do_not(self):
+        self.assertEqual(self.count_divided_steps([9000, 5000, 2000, 5000, 5000, 5000]), 5)
+
+    def test_a_member_without_memory_costs_only_the_repeat_of_that_step(self):
+        for process in ("parent", "child"):
+            self.setUp()
+            prompt = make_large_prompt()
+            gate = self.comfyui.close_gate("parent", find_seed(prompt), 1)
+            prompt_id = self.comfyui.submit(prompt)
+            self.comfyui.wait_at_gate(gate)
+            (fault := self.comfyui.gates / f"{process}-block").write_text(script.OUT_OF_MEMORY)
+            self.addCleanup(fault.unlink, missing_ok=True)
+            self.comfyui.open_gate(gate)
+            result = self.comfyui.wait_for_result(prompt_id)
+            fault.unlink()
+            self.assertEqual((self.list_gpus(result), result.local_steps), (self.both, 3), process)
+            self.assertIn("may not repeat", result.history["distorch"]["warning"])
+            self.assert_like_alone(prompt, result)
 
     def test_a_slow_division_leaves_comfyuis_own_result(self):
         self.share(min_speedup=1000)
@@ -260,6 +317,18 @@ class Tokens(SharedRig):
         self.assertEqual(self.rig.settle()["jobs"], 0)
         self.assertEqual(self.list_gpus(self.comfyui.run(make_large_prompt())), self.both, self.comfyui.read_log())
 
+    def test_with_a_frozen_child_comfyui_repeats_only_that_step(self):
+        self.time_steps(0, [0] * 3)
+        prompt = make_large_prompt()
+        prompt_id, pid = self.stop_child_during(prompt)
+        try:
+            result = self.comfyui.wait_for_result(prompt_id)
+        finally:
+            os.kill(pid, signal.SIGCONT)
+        self.assertEqual((self.list_gpus(result), result.local_steps), (self.both, 3))
+        self.assertIn("ComfyUI is faster than waiting", self.rig.read_status()["note"])
+        self.assert_like_alone(prompt, result)
+
     def test_with_a_lost_child_comfyui_repeats_only_that_step(self):
         prompt = make_large_prompt()
         prompt_id, pid = self.stop_child_during(prompt)
@@ -268,3 +337,28 @@ class Tokens(SharedRig):
         self.assertEqual((self.list_gpus(result), result.local_steps), (self.both, 3))
         self.assertIn("may not repeat", result.history["distorch"]["warning"])
         self.assert_like_alone(prompt, result)
+
+
+class FourGPUs(unittest.TestCase):
+    list_gpus = Partner.list_gpus
+    assert_like_alone = Partner.assert_like_alone
+
+    def test_all_divide_a_guided_batch_and_three_do_so_without_the_last(self):
+        names = ["this GPU", *(f"den/cuda:{index}" for index in (1, 2, 3))]
+        self.rig = Rig(settings=NEW_SETUP, has_two_gpus=True, variables={"RIG_GPU_COUNT": "4"})
+        self.addCleanup(self.rig.close)
+        self.comfyui = self.rig.comfyui
+        self.comfyui.request("/probe/share-single-images", {"is_on": False})
+        self.comfyui.request("/probe/share-steps", {"is_equal": True, "divides_tokens": True})
+        self.rig.wait_for_status("all GPUs are listed", lambda status: status["other_pcs"] == names[1:])
+        latent = node("EmptySD3LatentImage", width=528, height=512, batch_size=2)
+        for members in (names, names[:3]):
+            prompt = make_guided_prompt(latent=latent)
+            prompt["sampler"]["inputs"]["steps"] = 2
+            result = self.comfyui.run(prompt)
+            self.assertEqual(self.list_gpus(result), members, self.comfyui.read_log())
+            self.assertEqual(result.history["distorch"]["warning"], "")
+            self.assert_like_alone(prompt, result)
+            (key,) = (gpu["key"] for gpu in self.rig.read_status()["gpus"] if gpu["name"] == names[3])
+            self.rig.write_settings({**NEW_SETUP, "distorch.gpus": {key: False}})
+            self.rig.find_pcs()

@@ -13,11 +13,12 @@ import torch
 from prompts import node, sampler
 from scripted import SECOND_GPU, Script, make_gpu, node_error
 
-from comfyui.checks import automatic, model_changes, rounding, status, verdict
+from comfyui.checks import automatic, built_in, divisions, model_changes, rounding, status, verdict
 from comfyui.executor.driver.effects import Effects
 from comfyui.prompts import graph
 from comfyui.scheduler import actions, events
 from comfyui.scheduler.gpus import Household
+from comfyui.scheduler.placement.division import Partner, Team
 from comfyui.scheduler.view import health
 from comfyui.scheduler.workers import checks
 from comfyui.scheduler.workers.job import Purpose, Reference
@@ -77,16 +78,16 @@ class WithChecker(Script):
         if isinstance(action, actions.FailCheck):
             self.checker.note_failure(action.job, action.note)
 
-    def offer(self, setup=1.0, other_cause="", has_rounded_guidance=False, code=None, **fields):
+    def offer(self, setup=1.0, other_cause="", has_rounded_guidance=False, code=None, teams=(), more=(), **fields):
         """Does what ReferenceRecorder does for a prompt with a LoRA's strength, and returns whether it was kept."""
-        item = self.make_item(self.prompt(0, **add_lora(setup)))
+        item = self.make_item(self.prompt(0, **{**add_lora(setup), **dict(more)}))
         is_complete = checks.needs_proof(self.state, item.plan)
-        if is_wanted := self.checker.note_workflow(item) or is_complete:
+        if is_wanted := self.checker.note_workflow(item, teams) or is_complete:
             model = model_changes.OwnModel(object, other_cause, has_rounded_guidance, rounding.Arithmetic(), 1)
             sampled = OwnResult([[{"samples": X}]], make_steps(), model)._replace(**fields)
             results = {"sampler": sampled, "decode": OwnResult([[IMAGE]], None)}
             own = OwnResults(results, code or {}, self.stamps)
-            self.post(events.ReferenceMade(Reference(item, own, frozenset(results), is_complete)))
+            self.post(events.ReferenceMade(Reference(item, own, frozenset(results), is_complete, teams)))
         self.tick()
         return is_wanted
 
@@ -317,6 +318,90 @@ class EqualGPU(WithChecker):
             self.assertFalse(self.send_result_after_check({"layer": "a layer", "error": None}))
         self.assertEqual(self.list_cancelled(), self.list_sent(Purpose.QUEUED))
         self.assertIn("a layer has NaN", self.describe()["lines"][0])
+
+
+class Divisions(WithChecker):
+    GPU = EqualGPU.GPU
+    PARTNER = Partner(GPU.name, "second", 50, is_equal=True)
+
+    def divide(self, *partners, **fields):
+        return self.offer(teams=(("sampler", Team(partners or (self.PARTNER,), divides_tokens=True)),), **fields)
+
+    def find_wrong(self, error=1.4, **fields):
+        self.divide(**fields)
+        with self.assertLogs(divisions.log, "WARNING"):
+            self.answer(error)
+
+    def is_refused(self, checker=None, **more):
+        item = self.make_item(self.prompt(1, **{**add_lora(0.5), **more}))
+        return bool((checker or self.checker).explain_wrong_division(item))
+
+    def make_latent(self, side, **inputs):
+        latent = node("VAEEncode", width=side, height=side, **{"batch_size": 1, **inputs})
+        return {"latent": latent, "sampler": sampler(model=["lora", 0], latent_image=["latent", 0])}
+
+    def test_a_wrong_step_turns_off_the_division_and_leaves_the_gpu_to_its_own_check(self):
+        self.assertFalse(self.is_refused())
+        self.find_wrong()
+        self.assertEqual((self.is_refused(), self.checker.list_excluded([self.GPU])), (True, ()))
+        self.assertIn("differs from the whole step by 140.0 %", self.describe()["lines"][-1])
+        self.assertFalse(self.divide())
+        self.assertFalse(checks.has_reference(self.state, self.state.latest.plan, is_complete=False))
+        self.offer()
+        self.answer(1.4)
+        self.assertEqual(self.read(), ("excluded", 2))
+
+    def test_a_failure_covers_all_sizes_of_its_patches_and_outlasts_a_restart(self):
+        self.find_wrong(None, other_cause="a patch", more=self.make_latent(1024))
+        restarted = automatic.Checker()
+        restarted.list_unchecked(self.household, (), None)
+        self.assertTrue(self.is_refused(restarted, **self.make_latent(2048)))
+        lora = graph.with_inputs(add_lora(1.0)["lora"], {"lora_name": "b"})
+        self.assertFalse(self.is_refused(lora=lora, **self.make_latent(1024)))
+        self.checker.act(self.GPU.name, status.AGAIN)
+        self.assertFalse(self.is_refused(**self.make_latent(1024)))
+
+    def test_a_failure_names_only_the_divided_images_of_its_workflow(self):
+        prompts = {"first": add_lora(1.0), "whole": add_lora(0.7), "later": add_lora(0.5), "other": {}}
+        history = []
+        for name, patches in prompts.items():
+            item = dataclasses.replace(self.make_item(self.prompt(0, **patches)), id=name)
+            history.append({"prompt": (0, name), "outputs": {"save": {"images": [{"filename": f"{name}.png"}]}}})
+            if name != "whole":
+                self.checker.note_division(item)
+        self.enterContext(mock.patch.object(built_in, "read_history", return_value=history))
+        self.find_wrong()
+        self.assertEqual(self.describe()["lines"][-1], "These divided results may be wrong: first.png, later.png.")
+
+    def test_a_pass_holds_for_one_team_and_class_of_size(self):
+        def needs_check(*partners, side=1024, **inputs):
+            if is_due := self.divide(*partners, more=self.make_latent(side, **inputs)):
+                self.answer()
+            return is_due
+
+        self.enterContext(mock.patch.object(automatic, "omit_numbers", return_value="code"))  # No input here is an INT.
+        self.assertTrue(needs_check())
+        self.assertFalse(needs_check(self.PARTNER._replace(percent=45), side=1088))
+        self.assertTrue(needs_check(side=2048))
+        self.assertTrue(needs_check(batch_size=2))
+        self.assertTrue(needs_check(self.PARTNER, Partner("den/cuda:2", "third", 20, is_equal=True)))
+
+    def test_a_gpu_outside_the_team_judges_neither_the_division_nor_itself(self):
+        self.divide(Partner("den/cuda:2", "third", 50, is_equal=True))
+        self.answer(1.4)
+        self.assertEqual((self.is_refused(), self.read()), (False, ("unchecked", 1)))
+
+    def test_a_wrong_decoder_still_excludes_its_gpu(self):
+        self.divide()
+        self.answer(image=0 * IMAGE)
+        self.assertEqual((self.is_refused(), self.read()), (False, ("excluded", 1)))
+
+    def test_the_limit_of_a_block_between_unequal_gpus_follows_from_the_types(self):
+        limits = []
+        for fields in ({}, {"quantises_attention": True}, {"rounds_to_8_bits": True}):
+            with mock.patch.object(model_changes, "describe_arithmetic", return_value=rounding.Arithmetic(**fields)):
+                limits.append(round(self.checker.find_block_limit(None, {}), 3))
+        self.assertEqual(limits, [0.019, 0.09, 0.178])
 
 
 class UnequalGPU(WithChecker):

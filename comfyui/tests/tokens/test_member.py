@@ -154,6 +154,63 @@ class Steps(unittest.TestCase):
         self.assertRegex(str(own), r"a divided block differs from the whole one by \d+\.\d%")
         self.assertIsInstance(other, MemberLost)
 
+    def test_a_layer_after_the_blocks_that_combines_tokens_is_refused(self):
+        class Centred(torch.nn.Linear):
+            def forward(self, x):
+                return super().forward(x - x[:, :1])
+
+        class Headed(Model):
+            def forward(self, x, transformer_options):
+                return self.head(super().forward(x, transformer_options))
+
+        model = Headed()
+        model.head = torch.nn.Linear(WIDTH, WIDTH)
+        torch.testing.assert_close(self.divide(model)[0], self.compute_whole(model))
+        model.head.__class__ = Centred
+        self.assertRegex(repr(self.divide(model)[0]), "Refused.*operation outside the blocks differs")
+
+    def test_a_wrong_rule_between_the_blocks_is_refused(self):
+        class Controlled(Model):
+            def forward(self, x, transformer_options):
+                hint, x = x.flip(1), x.clone()
+                for block in self.blocks:
+                    x = block(x, transformer_options)
+                    x[:, 100:] += hint[:, 100:]
+                    x += torch.empty_like(x).zero_() * torch.full_like(hint, -torch.inf).add(x).exp()
+                return x
+
+        def select_first(whole, axis, runs, select=tokens.select_own):
+            """It forgets a member's offset in the hint's slice."""
+            own = select(whole, axis, runs)
+            return whole.narrow(axis, 0, own.shape[axis]) if whole.shape[axis] == 924 else own
+
+        torch.testing.assert_close(self.divide(Controlled())[0], self.compute_whole(Controlled()))
+        self.patch(tokens, "select_own", select_first)
+        self.assertRegex(repr(self.divide(Controlled())[0]), "Refused.*operation outside the blocks differs")
+
+    def test_an_operation_after_each_block_is_checked_once(self):
+        class Scaled(Model):
+            def forward(self, x, transformer_options):
+                x = x.clone()
+                for index, block in enumerate(self.blocks):
+                    x = block(x, transformer_options)
+                    x = x * 2 if index == 0 or self.has_buffer else x
+                return x
+
+        counts = []
+        for scales_each in (False, True):
+            with mock.patch.object(block_check, "measure_error", wraps=block_check.measure_error) as measure:
+                self.divide(Scaled(scales_each))
+            counts.append(measure.call_count)
+        self.assertEqual(counts, [2, 2])
+
+    def test_a_partner_that_alone_multiplies_in_nvfp4_refuses(self):
+        def quantise(model, rank):
+            vars(model.blocks[0].out).update(quant_format="nvfp4", _full_precision_mm=rank == 0)
+
+        own, other = self.divide(Model(), change=quantise)
+        self.assertEqual((type(own), str(other)), (MemberLost, "an NVFP4 layer takes its scale from all tokens"))
+
     def test_a_partner_with_wrong_products_is_refused(self):
         for factor in (-1, float("nan")):
 
@@ -229,13 +286,43 @@ class Obstacles(unittest.TestCase):
         self.assertEqual(self.find(), "")
         self.assertEqual(self.find(quant_format="nvfp4"), "an NVFP4 layer takes its scale from all tokens")
         self.assertEqual(self.find(quant_format="nvfp4", input_scale=1.0), "")
+        self.assertEqual(self.find(quant_format="nvfp4", _full_precision_mm=True), "")
         self.assertEqual(self.find(_compiled_call_impl=print), "it is compiled")
 
     def test_the_kernel_of_a_file_is_never_replaced(self):
         self.assertEqual(self.find(cls="ComfyAttention", function=print), "its file selects an attention kernel")
         self.assertEqual(self.find({speed.OVERRIDE: print}, cls="ComfyAttention", function=print), "")
 
-    def test_a_cache_inside_the_model(self):
-        model = Model()
-        model.prefix_cache = None
-        self.assertEqual(blocks.find_obstacle(model, {}), "it keeps a cache between steps")
+    def test_a_forward_that_assigns_to_its_model_or_block_keeps_state(self):
+        class Remembering(Model):
+            def forward(self, x, transformer_options):
+                return self.remember(super().forward(x, transformer_options))
+
+            def remember(self, x):
+                self.previous = x
+
+        class Derived(Remembering):
+            def forward(self, *args):
+                return super().forward(*args)
+
+        class Indexing(Block):
+            def forward(self, x, options):
+                self.results[len(x)] = x
+
+        def skip_steps(self, x, transformer_options):
+            self.step_count += 1
+
+        with_block, replaced = Model(), Model()
+        with_block.blocks[2].__class__ = Indexing
+        replaced.forward = types.MethodType(skip_steps, replaced)
+        for model in (Remembering(), Derived(), with_block, replaced):
+            self.assertEqual(blocks.find_obstacle(model, {}), "it keeps a cache between steps", type(model))
+
+    def test_an_attribute_that_no_forward_assigns_is_no_state(self):
+        class Configurable(Model):
+            def configure(self):
+                self.cache_dtype = torch.float16
+
+        model = Configurable()
+        model.configure()
+        self.assertEqual(blocks.find_obstacle(model, {}), "")

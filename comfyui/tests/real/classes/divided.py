@@ -3,6 +3,8 @@
 
 """Samples each diffusion class of ComfyUI whole, and divided by tokens between two processes.
 
+A WAN also runs with each kind of quantised weights.
+
     python comfyui/tests/real/classes/divided.py COMFYUI_DIR [CLASS...]
 
 Run it with the Python of the ComfyUI under test. It fails if a result is wrong, or if a class has another outcome than
@@ -60,7 +62,7 @@ def sample_divided(pack, case, plain, address, rank):
         member = pack.member.Member(model.current_patcher, exchange, (1, 1))
         with member.dividing(1 << 40, checks.pop() if checks else None):
             outputs = executor(model, *args)
-        counts.append(member.forward_count)
+        counts.append(member.value_count)
         return outputs
 
     patcher.add_wrapper_with_key("calc_cond_batch", "divided", compute_step)
@@ -119,11 +121,11 @@ def main():
         importlib.import_module("comfy.options").enable_args_parsing()
         cases = importlib.import_module("diffusion_cases")
         pack = import_pack()
-        for case in cases.cases():
+        for case in (*cases.cases(), *importlib.import_module("quantised_cases").cases()):
             if not isinstance(case, cases.ImageModel) and (not options.only or case.cls in options.only):
                 with tempfile.TemporaryDirectory(dir=base) as folder:
                     outcomes[case.cls], details = compare(pack, case, pathlib.Path(folder))
-                print(f"{case.cls:32} {outcomes[case.cls]:8} {details}", flush=True)
+                print(f"{case.cls:40} {outcomes[case.cls]:8} {details}", flush=True)
     print(", ".join(f"{count} {outcome}" for outcome, count in collections.Counter(outcomes.values()).items()))
     if options.update and WRONG not in outcomes.values():
         recorded.update(outcomes)

@@ -100,7 +100,7 @@ def change_resizing():
 
 
 def add_gpus():
-    """Makes this PC seem to have two NVIDIA GPUs, and no other PC. The second one has other random numbers."""
+    """Makes this PC seem to have two or more NVIDIA GPUs, and no other PC. The further ones have other noise."""
     opened = os.environ.get("CUDA_VISIBLE_DEVICES", "GPU-first")
     torch.cpu.get_device_properties = lambda _: types.SimpleNamespace(uuid=opened)
     if opened != "GPU-first":
@@ -111,7 +111,7 @@ def add_gpus():
     def read_one_pc(previous):
         answer = read_nodes(previous)
         (node,) = (node for node in answer["nodes"] if node["name"] == os.environ["DISTORCH_LOCAL_NODES"])
-        listed = enumerate(("first", "second"))
+        listed = enumerate(("first", "second", "third", "fourth")[: int(os.environ.get("RIG_GPU_COUNT", 2))])
         devices = [
             {"name": f"cuda:{index}", "kind": "cuda", "uuid": uuid, "memory": 1 << 34, "free": 1 << 34}
             for index, uuid in listed
@@ -145,6 +145,19 @@ def add_fault():
 
     replace(check.KernelCheck, "begin_job", begin_and_note)
     replace(check, "measure_errors", measure_scaled)
+
+
+def add_block_fault():
+    """Lets the gate "parent-block" or "child-block" fill that process's GPU during a divided forward."""
+    member = load("shared_forward.member").Member
+    run_divided = member._run_divided
+
+    def run_or_fail(self, index, *args):
+        if index and script.read_gate(f"{script.name_process()}-block"):
+            raise torch.OutOfMemoryError("the test has filled the GPU")
+        return run_divided(self, index, *args)
+
+    replace(member, "_run_divided", run_or_fail)
 
 
 def count_plans(dispatcher):
@@ -266,7 +279,7 @@ def install(routes):
 
     @routes.post("/probe/share-steps")
     async def share_steps(request):
-        """Has the other GPU share all steps, or none if is_equal is null, so that no forecast decides a test.
+        """Has the other GPUs share all steps, or none if is_equal is null, so that no forecast decides a test.
 
         With joins_late, that GPU joins at the second step. runtime replaces ComfyUI's own description of its runtime.
         With divides_tokens, min_speedup is that which the block check needs.
@@ -281,9 +294,9 @@ def install(routes):
         def share_always(state, *_):
             if not state.household.usable:
                 return None
-            (gpu,) = state.household.usable
-            team = teams.Team((teams.Partner(gpu.name, gpu.key, 50, is_equal),), fields.get("divides_tokens", False))
-            return teams.Sharing(team, teams.Timing(1.0))
+            percent = 100 // (1 + len(state.household.usable))
+            partners = tuple(teams.Partner(gpu.name, gpu.key, percent, is_equal) for gpu in state.household.usable)
+            return teams.Sharing(teams.Team(partners, fields.get("divides_tokens", False)), teams.Timing(1.0))
 
         teams = load("scheduler.placement.teams")
         override(teams, "find_sharing", (lambda *_: None) if is_equal is None else share_always)
@@ -293,6 +306,37 @@ def install(routes):
         override(link, "join", join_late if fields.get("joins_late") else join)
         override(load("shared_forward.block_check"), "MIN_SPEEDUP", fields.get("min_speedup", 0))
         override(steps, "describe_runtime", lambda: fields.get("runtime", describe_runtime()))
+        return web.json_response({})
+
+    shared_tokens = load("executor.shared_tokens")
+    forecast_whole_step = shared_tokens.SharedTokens._forecast_whole_step
+    is_worth_waiting = load("scheduler.placement.partners")._is_worth_waiting
+
+    @routes.post("/probe/time-divided-steps")
+    async def time_divided_steps(request):
+        """Follows share-steps. Each whole step is forecast to take whole_seconds, and the divided ones take seconds."""
+        fields = await request.json()
+        added = []
+
+        def forecast(self, *args):
+            forecast_whole_step(self, *args)
+            self._whole_step_seconds = fields["whole_seconds"]
+            script.record("divided step")
+            added.append(fields["seconds"].pop(0))
+
+        clock = types.SimpleNamespace(perf_counter=lambda: time.perf_counter() + (added.pop() if added else 0))
+        override(shared_tokens.SharedTokens, "_forecast_whole_step", forecast)
+        override(shared_tokens, "time", clock)
+        override(load("scheduler.placement.partners"), "_is_worth_waiting", is_worth_waiting)
+        return web.json_response({})
+
+    @routes.post("/probe/spoil-divided-forwards")
+    async def spoil_divided_forwards(request):
+        """The block check cannot see that fault. No forward fits the reference's usual limit."""
+        member = load("shared_forward.member").Member
+        run_forward = member._run_forward
+        override(member, "_run_forward", lambda *args, **kwargs: 1.5 * run_forward(*args, **kwargs))
+        override(load("executor.reference"), "MAX_SPOT_CHECK_BYTES", 1 << 10)
         return web.json_response({})
 
     memory = load("workers.hardware.memory")
@@ -351,6 +395,7 @@ if "RIG_IS_OTHER_PC" in os.environ:
         sys.modules["distorch_confinement.reads"].SYSTEM_PATHS += (os.environ[script.GATES_VARIABLE],)
 if os.environ.get("RIG_HAS_TWO_GPUS"):
     add_gpus()
+    add_block_fault()
 if script.name_process() == "child":
     add_fault()
 else:
