@@ -96,8 +96,8 @@ class SharedTokens(SharedSampling):
             outputs = self._compute_together(self._member, step, check)
             self._forecast_whole_step(combination, self._member.value_count, check)
         self._saved_seconds += self._expect_saving()
-        own_seconds = self._whole_step_seconds - self._expect_saving()
-        self._delays.append(time.perf_counter() - start - own_seconds if self.is_divided and check is None else 0.0)
+        delay = time.perf_counter() - start - (self._whole_step_seconds - self._expect_saving())
+        self._delays.append(delay if self.is_divided and check is None else 0.0)
         if self._exchange is not None and not self.is_divided:  # Loading says nothing about later steps.
             self._exchange.waited_seconds = [0.0] * (1 + len(self._links))
             self._dispatcher.checks.note_division(self._item)
@@ -121,13 +121,13 @@ class SharedTokens(SharedSampling):
         return Member(patcher, self._exchange, shares)
 
     def _prepare_check(self, combination: Hashable, step: Step) -> BlockCheck | None:
-        """Returns None if a combination has passed. Only the tokens of unequal partners add their GPUs' rounding."""
+        """Returns None if a combination has passed."""
         if state.checked_combinations.use(combination) is not None:
             return None
         max_error = block_check.MAX_ERROR
-        if percent := sum(partner.percent for partner in self.team.partners if not partner.is_equal):
-            limit = self._dispatcher.checks.find_block_limit(self._guider.model_patcher, step.options)
-            max_error = max(max_error, limit * math.sqrt(percent / 100))
+        if not self.team.is_equal:
+            limit = self._dispatcher.checks.find_block_limit(self.team, self._guider.model_patcher, step.options)
+            max_error = max(max_error, limit)
         return BlockCheck(block_check.number_kinds(self._descriptions), max_error)
 
     def _compute_together(self, member: Member, step: Step, check: BlockCheck | None) -> Outputs:

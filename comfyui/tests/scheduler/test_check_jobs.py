@@ -397,11 +397,12 @@ class Divisions(WithChecker):
         self.assertEqual((self.is_refused(), self.read()), (False, ("excluded", 1)))
 
     def test_the_limit_of_a_block_between_unequal_gpus_follows_from_the_types(self):
+        team = Team((self.PARTNER, Partner("den/cuda:2", "third", 25, is_equal=False)), divides_tokens=True)
         limits = []
         for fields in ({}, {"quantises_attention": True}, {"rounds_to_8_bits": True}):
             with mock.patch.object(model_changes, "describe_arithmetic", return_value=rounding.Arithmetic(**fields)):
-                limits.append(round(self.checker.find_block_limit(None, {}), 3))
-        self.assertEqual(limits, [0.019, 0.09, 0.178])
+                limits.append(round(self.checker.find_block_limit(team, None, {}), 3))
+        self.assertEqual(limits, [0.01, 0.045, 0.089])
 
 
 class UnequalGPU(WithChecker):

@@ -4,6 +4,7 @@
 """Single prompts whose forwards ComfyUI divides by tokens with the children in its PC."""
 
 import dataclasses
+import math
 import unittest
 
 from prompts import sampler
@@ -201,7 +202,7 @@ class Tokens(unittest.TestCase):
         self.assertLess(self.seconds, self.time_alone())
 
     def test_a_long_prompt_starts_its_child_and_a_short_one_does_not_wait_for_that(self):
-        for model, is_divided in ((WAN, True), (Z_IMAGE, False)):
+        for model, is_divided in ((WAN, True), (FLUX._replace(steps=65), True), (Z_IMAGE, False)):
             self.start(1, 1)
             self.run_image(model)
             self.world.rest()
@@ -310,6 +311,16 @@ class TwoSamplers(Script):
         self.now += 2
         decision = self.ask_for(index=1)
         self.assertEqual((decision.choice, decision.job.gpu), (Choice.COMPUTE, self.NAMES[1]))
+
+    def test_the_first_step_waits_for_a_loading_child_but_not_for_a_silent_one(self):
+        self.post(events.SharingBegan("sampler", self.team))
+        for job in self.list_jobs(Purpose.PRELOAD):
+            self.report(events.JobEnded(job.id))
+        self.report(events.JobStepped(self.list_jobs(Purpose.ROWS)[0].id, "sampler", 1, 2))  # It is the greeting.
+        for seconds, choice in ((60, Choice.WAIT), (600, Choice.COMPUTE)):
+            self.now += seconds
+            question = events.RowsMissing("sampler", self.team, self.team.partners[0], math.inf, seconds)
+            self.assertIs(self.ask(question, actions.Decision).choice, choice)
 
     def test_slow_slots_end_the_division_for_the_second_sampler_too(self):
         self.post(events.SharingBegan("sampler", self.team))
