@@ -40,6 +40,7 @@ func (a *Agent) addDeviceFacts(f *diagnose.Facts, record *pb.NodeRecord) {
 	}
 	f.Agent, f.Kernels = &diagnose.Agent{Lost: map[string]string{}, Names: map[string]string{}, Failed: a.startup.failures}, nil
 	f.Agent.ChoseEngine = a.cfg.Examine.Engine == "auto"
+	f.Agent.PinnableBytes = record.PinnedMemoryBytes
 	for _, d := range a.startup.gpus {
 		if d.UUID != "" {
 			f.Agent.Names[d.UUID] = string(d.ID)
@@ -49,7 +50,10 @@ func (a *Agent) addDeviceFacts(f *diagnose.Facts, record *pb.NodeRecord) {
 		f.Agent.Lost[d.GetName()] = d.GetReason()
 	}
 	for _, d := range record.GetDevices() {
-		f.Agent.Devices = append(f.Agent.Devices, diagnose.AgentDevice{ID: d.GetName(), Kind: d.GetKind(), UUID: d.GetUuid(), Announced: tensor.Bytes(d.GetMemoryAllocatableBytes())})
+		f.Agent.Devices = append(f.Agent.Devices, diagnose.AgentDevice{
+			ID: d.GetName(), Kind: d.GetKind(), UUID: d.GetUuid(), Announced: tensor.Bytes(d.GetMemoryAllocatableBytes()),
+			SlotRate: min(d.GetHostToDeviceBytesPerSecond(), d.GetDeviceToHostBytesPerSecond()),
+		})
 		for _, k := range d.GetKernels() {
 			f.Kernels = append(f.Kernels, diagnose.NewKernelTrial(d.GetName(), kernels.Trial{
 				Kernel: kernels.Kernel{Role: kernels.Role(k.GetRole()), Name: k.GetName()},

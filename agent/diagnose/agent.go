@@ -24,6 +24,8 @@ type Agent struct {
 	ChoseEngine bool `json:"chose_engine,omitempty"`
 	// Names has the name of each GPU that the engine found, by UUID.
 	Names map[string]string `json:"names,omitempty"`
+	// PinnableBytes is the RAM that the agent may pin. It is nil if there is no limit.
+	PinnableBytes *uint64 `json:"pinnable_bytes,omitempty"`
 }
 
 // AgentDevice is a device that an agent offers to plans.
@@ -32,6 +34,8 @@ type AgentDevice struct {
 	Kind      string       `json:"kind"`
 	UUID      string       `json:"uuid,omitempty"`
 	Announced tensor.Bytes `json:"announced_bytes"` // memory that plans may use
+	// SlotRate is the measured rate between the device and shared RAM, in the slower direction. It is 0 if unknown.
+	SlotRate float64 `json:"slot_bytes_per_second,omitempty"`
 }
 
 // Device returns the agent's device with a UUID. It may be called on nil.
@@ -103,6 +107,25 @@ func agentStop(f Facts, g device.GPU) *Finding {
 		return nil
 	}
 	return &Finding{Severity: Warning, Text: "not used: it works now, but the agent could not use it when it started", Mend: "restart the agent; if that does not help, its log gives the reason"}
+}
+
+// minPinnableBytes is the size of the largest copy with which an agent measures a slot.
+const minPinnableBytes = 64 << 20
+
+// measuredSlot reports the rate of a GPU's slot, which the agent has measured at its start. It is nil without a rate.
+func measuredSlot(f Facts, g device.GPU) *Finding {
+	d, _ := f.Agent.Device(g.UUID)
+	if d.SlotRate <= 0 {
+		return nil
+	}
+	text := fmt.Sprintf("its slot copies %.1f GB/s to and from shared RAM", d.SlotRate/1e9)
+	if pinnable := f.Agent.PinnableBytes; pinnable != nil && *pinnable < minPinnableBytes {
+		return &Finding{
+			Severity: Note, Text: text + ", which is not pinned: pinning is turned off, or the driver refuses it",
+			Mend: "check agent.torch.pinned_memory, and run: distorch doctor --gpu",
+		}
+	}
+	return &Finding{Severity: OK, Text: text}
 }
 
 // KernelTrial is the result of trying one fused kernel on a device.

@@ -29,7 +29,7 @@ func checkGPU(f Facts, g device.GPU) []Finding {
 		}
 	}
 	var out []Finding
-	for _, look := range []func(Facts, device.GPU) *Finding{instances, exclusive, memoryInUse, reducedLanes} {
+	for _, look := range []func(Facts, device.GPU) *Finding{instances, exclusive, memoryInUse, reducedLanes, measuredSlot} {
 		if found := look(f, g); found != nil {
 			found.Check, found.Subject = CheckCard, subject(g)
 			out = append(out, *found)
