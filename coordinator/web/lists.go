@@ -51,6 +51,8 @@ type nodeView struct {
 
 	// CommittableBytes is the further memory that Windows can commit now, if the node runs on the calling client's machine.
 	CommittableBytes uint64 `json:"committable_bytes,omitempty"`
+	// PinnableBytes is the RAM that its agent may pin. It is nil if there is no limit.
+	PinnableBytes *uint64 `json:"pinnable_bytes,omitempty"`
 }
 
 type linkView struct {
@@ -74,6 +76,9 @@ type deviceView struct {
 	IsIntegrated bool   `json:"integrated,omitempty"` // a GPU in the processor, beside a discrete one
 	OtherUse     string `json:"other_use,omitempty"`  // gpu_busy or comfyui while another program uses it
 	IsFull       bool   `json:"full,omitempty"`       // other programs hold memory that a model needs
+
+	// SlotRate is the measured rate between the device and shared RAM, in the slower direction.
+	SlotRate float64 `json:"slot_bytes_per_second,omitempty"`
 }
 
 func (s *Server) nodes(w http.ResponseWriter, r *http.Request, c Client) error {
@@ -94,7 +99,7 @@ func (s *Server) nodes(w http.ResponseWriter, r *http.Request, c Client) error {
 		v := nodeView{Name: n.Record.Name, ID: n.Record.Id, NodeName: n.Record.Name, NodeID: n.Record.Id, Address: n.Record.Address, State: "ready", Devices: []deviceView{}, Models: append([]string{}, n.Models...)}
 		v.Condition, v.Version = problems.Condition(n.Record, n.Problems), n.Record.Version
 		v.DirectJobs = coordinator.DirectJobsOf(n.Record, c.Name)
-		v.CommittableBytes = n.GetCommittableBytes()
+		v.CommittableBytes, v.PinnableBytes = n.GetCommittableBytes(), n.Record.PinnedMemoryBytes
 		v.ConfinesGuests = n.Record.GetDirectJobs().GetConfinesReads()
 		v.AllowsAllNodes = n.Record.GetDirectJobs().GetAllowsAllNodes()
 		if rate := n.GetLink().GetNicBytesPerSecond(); rate > 0 {
@@ -106,6 +111,7 @@ func (s *Server) nodes(w http.ResponseWriter, r *http.Request, c Client) error {
 				Name: d.Name, UUID: d.Uuid, Kind: cmp.Or(d.Kind, "cpu"), Model: d.Model, Memory: most, Driver: findDriverVersion(n.Record, d.Name),
 				Free: most - min(most, taken[d.Name]), Class: append([]string{}, d.NumericsClasses...), EmulatedDTypes: d.EmulatedDtypes,
 				IsIntegrated: convert.IsIntegratedGPU(n.Record, d), OtherUse: d.OtherUse, IsFull: problems.IsGPUFull(n.Problems, d.Name),
+				SlotRate: min(d.HostToDeviceBytesPerSecond, d.DeviceToHostBytesPerSecond),
 			})
 		}
 		if n.Record.Id == local {

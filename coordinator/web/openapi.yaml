@@ -2732,6 +2732,7 @@ components:
         node_id: {type: string, description: "the same as id, as all answers call it"}
         address: {type: string}
         committable_bytes: {type: integer, description: "the further memory that Windows can commit now, if the calling client has reported the node as one of its own machine"}
+        pinnable_bytes: {type: integer, description: the RAM that its agent may pin; absent without a limit}
         coordinator_host: {type: string, description: "the host name, if the node runs in the process of the answering coordinator"}
         condition: {type: string, description: "why the node cannot help: unreachable, paused, gpu_unused or other_protocol"}
         version: {type: string, description: the version of its agent}
@@ -2765,6 +2766,7 @@ components:
               lost: {type: string, description: why the device is no longer used}
               integrated: {type: boolean, description: a GPU in the processor of a node that also has a discrete GPU}
               other_use: {type: string, description: "gpu_busy or comfyui while a game or another ComfyUI uses the GPU"}
+              slot_bytes_per_second: {type: number, description: "the measured rate of copies between it and shared RAM, in the slower direction"}
     Model:
       type: object
       required: [id, name, architecture, variant, bytes, blocks, dtype, problem, holders]

@@ -876,6 +876,8 @@ export type Node = {
     name: string;
     /** gpu_busy or comfyui while a game or another ComfyUI uses the GPU */
     other_use?: string;
+    /** the measured rate of copies between it and shared RAM, in the slower direction */
+    slot_bytes_per_second?: number;
     /** the GPU's identity in every program; its number may differ */
     uuid?: string;
   }>;
@@ -894,6 +896,8 @@ export type Node = {
   node_id: string;
   /** the same as name, as all answers call it */
   node_name: string;
+  /** the RAM that its agent may pin; absent without a limit */
+  pinnable_bytes?: number;
   state: "ready";
   /** the version of its agent */
   version?: string;
