@@ -213,7 +213,7 @@ class Checker:
             unchecked[latest.model] = note or self._explain_wait(gpu.identity, latest)
         models = [latest.model] if latest else []
         entry = status.describe_gpu(gpu.name, open_store().list_for_gpu(gpu), models, unchecked, bool(note))
-        return {**entry, "lines": [*entry["lines"], *self._built_in.describe_images(gpu)]}
+        return {**entry, "lines": [*entry["lines"], *self._built_in.describe_images(gpu), *status.describe_slot(gpu)]}
 
     def _explain_wait(self, gpu: Identity, workflow: Workflow) -> str:
         if gpu not in self._with_workers:

@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
+from ..scheduler.gpus import GPU
 from ..setup.route_table import add_route
 from . import verdict
 from .store import Outcome
@@ -28,6 +29,10 @@ FIX = (
 BUILT_IN_FIX = "Update the GPU driver and PyTorch on {name}, and undo any overclocking or undervolting."
 ROUNDING = "Small differences are normal, because GPUs round differently."
 PASSED_WORKFLOW_CHECK = 'It has passed "Check with my workflow", which is a separate check.'
+SLOW_SLOT = "At that rate, only prompts with long steps are divided between them."
+UNPINNED = "Those copies use unpinned RAM, because pinning is turned off or the driver refuses it."
+MIN_SLOT_RATE = 5e9  # Bytes per second. PCIe 4.0 x4 exceeds it, and PCIe 3.0 x4 does not.
+MIN_PINNABLE_BYTES = 64 << 20  # An agent measures a slot with copies of up to this size.
 MAX_MODELS = 3  # whose passes are shown
 
 
@@ -35,6 +40,17 @@ def describe_outcome(outcome: Outcome) -> str:
     if outcome.source == "built-in":
         return f"In the built-in check, {outcome.model} {verdict.describe_error(outcome.error, 'the exact result')}."
     return f"{outcome.model}: Its result {verdict.describe_error(outcome.error)}."
+
+
+def describe_slot(gpu: GPU) -> list[str]:
+    """Returns the sentences on the slot of a GPU in ComfyUI's PC, once its agent has measured it."""
+    if not gpu.is_local or not gpu.slot_rate:
+        return []
+    own = f", and that of ComfyUI's GPU {gpu.own_slot_rate / 1e9:.1f} GB/s" if gpu.own_slot_rate else ""
+    lines = [f"Its slot copies {gpu.slot_rate / 1e9:.1f} GB/s{own}."]
+    if gpu.pinnable_bytes is not None and gpu.pinnable_bytes < MIN_PINNABLE_BYTES:
+        return [*lines, UNPINNED]
+    return [*lines, SLOW_SLOT] if min(gpu.slot_rate, gpu.own_slot_rate or gpu.slot_rate) < MIN_SLOT_RATE else lines
 
 
 def describe_gpu(

@@ -49,6 +49,9 @@ class GPU:
     is_on: bool = True  # By the user's choice, or by default.
     memory_bytes: int = 0
     free_bytes: int = 0  # No plan has reserved this memory, but other programs may hold it.
+    slot_rate: float = 0.0  # Bytes per second between it and shared RAM, as its agent has measured them, or 0.
+    own_slot_rate: float = 0.0  # The same for ComfyUI's GPU. Only a GPU in ComfyUI's PC has it.
+    pinnable_bytes: int | None = None  # The RAM that its agent may pin, or None without a limit.
     is_full: bool = False  # Other programs hold memory that a model needs.
     lost_cause: str = ""  # Why its agent cannot open it.
     is_claimed: bool = False  # ComfyUI's workflows use it as a further GPU. At most a child may use it too.

@@ -11,9 +11,11 @@ from typing import NamedTuple
 MAX_PARTNERS = 3
 MIN_TOKENS = 1024  # A forward with fewer tokens is not divided by tokens.
 # The exchanges of a forward on two equal GPUs take this time, plus this fraction of the forward on one GPU. Both are
-# fitted to the operations and bytes of six full-size models, with PCIe 4.0 x8. The first divided block is then timed.
+# fitted to the operations and bytes of six full-size models, with FITTED_SLOT_RATE. The first divided block is timed.
 EXCHANGE_SECONDS = 0.1
 EXCHANGE_FRACTION = 0.03
+FITTED_SLOT_RATE = 13e9  # Bytes per second of PCIe 4.0 x8.
+MAX_KERNEL_SPEEDUP = 2.5  # Of 8-bit products and SageAttention together, which the agents' rates do not include.
 
 
 class Partner(NamedTuple):
@@ -58,13 +60,15 @@ def share_tokens(slowdowns: Sequence[float]) -> list[int]:
     return [max(1, int(100 / (slowdown * speed_sum))) for slowdown in slowdowns]
 
 
-def forecast_forward(whole_seconds: float, slowdowns: Sequence[float]) -> float:
+def forecast_forward(whole_seconds: float, slowdowns: Sequence[float], slot_rates: Sequence[float] = ()) -> float:
     """Returns the seconds of a forward that is divided by tokens, given its time in ComfyUI alone.
 
-    The GPU with the smallest share receives the most keys and values, so it decides the time of the exchanges.
+    slot_rates has each member's bytes per second, or 0 if they are unknown. The smallest share and the slowest slot
+    decide the time of the exchanges. A slot above the fitted rate gains little, because Python code then dominates.
     """
     percents = share_tokens(slowdowns)
     shares = [percent / 100 for percent in (100 - sum(percents), *percents)]
     seconds = [whole_seconds * slowdown for slowdown in (1.0, *slowdowns)]
     exchange_seconds = 2 * (1 - min(shares)) * (EXCHANGE_SECONDS + EXCHANGE_FRACTION * min(seconds))
+    exchange_seconds *= FITTED_SLOT_RATE / min([FITTED_SLOT_RATE, *filter(None, slot_rates)])
     return max(share * each for share, each in zip(shares, seconds)) + exchange_seconds

@@ -84,7 +84,7 @@ def _share_tokens(state: State, plan: Plan, gpus: list[GPU], here: Timing) -> Sh
     best: Sharing | None = None
     for count in range(1, len(gpus) + 1):
         chosen = [slowdowns[gpu.name] for gpu in gpus[:count]]
-        timing = route_times.time_tokens(state, plan, chosen, here)
+        timing = route_times.time_tokens(state, plan, gpus[:count], chosen, here)
         if timing is None or best is not None and best.timing.seconds < MIN_FURTHER_SPEEDUP * timing.seconds:
             continue
         partners = (_make_partner(state, gpu, percent) for gpu, percent in zip(gpus, division.share_tokens(chosen)))

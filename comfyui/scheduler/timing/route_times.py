@@ -15,6 +15,7 @@ from collections.abc import Hashable, Sequence
 
 from ...prompts.plan import Mode, Plan
 from ..actions import ReadEstimates
+from ..gpus import GPU
 from ..placement import division, schedule
 from ..placement.routes import MIN_SAVED_SECONDS, MIN_SHARED_SPEEDUP, MIN_SPEEDUP, Engine, Timing, is_worth_sharing
 from ..placement.routing import Reading
@@ -250,14 +251,31 @@ def _expect_sampling_seconds(state: State, plan: Plan, here: Timing) -> float:
     return min(here.seconds, state.forecast.sampling_seconds(plan) or math.inf)
 
 
-def time_tokens(state: State, plan: Plan, slowdowns: Sequence[float], here: Timing) -> Timing | None:
-    """Returns None unless ComfyUI and partners with these slowdowns are clearly faster than each of them alone."""
+def time_tokens(
+    state: State, plan: Plan, gpus: Sequence[GPU], slowdowns: Sequence[float], here: Timing
+) -> Timing | None:
+    """Returns None unless ComfyUI and these partners, with their slowdowns, are clearly faster than each of them alone.
+
+    Until ComfyUI has timed the models, that must also hold with the fastest kernels. A block check that refuses the
+    division would make the prompt slower than in ComfyUI alone.
+    """
     whole_seconds = _expect_sampling_seconds(state, plan, here)
     forwards = max(1, plan.steps * count_forwards(state, plan))
-    divided_seconds = forwards * division.forecast_forward(whole_seconds / forwards, slowdowns)
-    if not is_worth_sharing(whole_seconds * min(1.0, *slowdowns), divided_seconds):
+    slot_rates = [rate for gpu in gpus for rate in (gpu.slot_rate, gpu.own_slot_rate)]
+
+    def time_divided(seconds: float) -> float:
+        return forwards * division.forecast_forward(seconds / forwards, slowdowns, slot_rates)
+
+    min_seconds = whole_seconds if _has_timed_kernels(state, plan) else whole_seconds / division.MAX_KERNEL_SPEEDUP
+    if not is_worth_sharing(min_seconds * min(1.0, *slowdowns), time_divided(min_seconds)):
         return None
-    return Timing(here.seconds - whole_seconds + divided_seconds, setup_seconds=here.setup_seconds)
+    return Timing(here.seconds - whole_seconds + time_divided(whole_seconds), setup_seconds=here.setup_seconds)
+
+
+def _has_timed_kernels(state: State, plan: Plan) -> bool:
+    """Returns whether ComfyUI's expected time rests on a measurement with a plan's models."""
+    has_correction = _find(state, HERE, name_models(plan.models), CORRECTION) is not None
+    return has_correction or state.forecast.has_run_at(plan, HERE)
 
 
 def time_rows(state: State, plan: Plan, gpu: str, here: Timing) -> Timing | None:

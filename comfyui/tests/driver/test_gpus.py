@@ -20,7 +20,7 @@ import case
 import comfy.model_management as mm
 import torch
 
-from comfyui.checks import exclusions, store
+from comfyui.checks import exclusions, status, store
 from comfyui.cluster import connection
 from comfyui.cluster.endpoint import machine, unload
 from comfyui.cluster.endpoint import state as endpoint_state
@@ -115,6 +115,22 @@ class Case(unittest.TestCase):
         self.enterContext(mock.patch.object(torch.version, "hip", hip))
         self.enterContext(mock.patch.object(mm, "get_torch_device", lambda: torch.device("cuda", 0)))
         return reserved
+
+
+class Slots(Case):
+    def describe(self, *rates, **changes):
+        devices = (make_device(index, slot_bytes_per_second=rate) for index, rate in enumerate(rates))
+        (gpu,) = self.list_gpus(make_node("den", *devices, **changes))
+        return status.describe_slot(gpu)
+
+    def test_the_check_names_both_rates_and_their_consequence(self):
+        rates = "Its slot copies 25.0 GB/s, and that of ComfyUI's GPU {} GB/s."
+        self.assertEqual(self.describe(13e9, 25e9), [rates.format(13.0)])
+        self.assertEqual(self.describe(3.2e9, 25e9), [rates.format(3.2), status.SLOW_SLOT])
+        self.assertEqual(self.describe(3.2e9, 25e9, pinnable_bytes=0), [rates.format(3.2), status.UNPINNED])
+
+    def test_an_unmeasured_slot_has_no_sentence(self):
+        self.assertEqual(self.describe(None, None), [])
 
 
 class OwnGPU(Case):

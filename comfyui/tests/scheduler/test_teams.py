@@ -64,9 +64,10 @@ class Origins(unittest.TestCase):
 
 
 class Tokens(unittest.TestCase):
-    def start(self, *slowdowns, is_local=True, **settings):
+    def start(self, *slowdowns, is_local=True, slot_rate=0.0, **settings):
         """The first slowdown is that of ComfyUI's GPU."""
-        others = [GPU(f"gpu {index}", each, is_local=is_local) for index, each in enumerate(slowdowns[1:], 1)]
+        fields = {"is_local": is_local, "slot_rate": slot_rate}
+        others = [GPU(f"gpu {index}", each, **fields) for index, each in enumerate(slowdowns[1:], 1)]
         household = Household([GPU(OWN_GPU, slowdowns[0]), *others])
         household.settings = dataclasses.replace(household.settings, **settings)
         self.world = World(household)
@@ -99,14 +100,24 @@ class Tokens(unittest.TestCase):
         sent = (action.job for action in self.world.actions if isinstance(action, actions.SendJob))
         return [job.purpose for job in sent if not job.is_built_in]
 
-    def test_equal_gpus_divide_each_template_from_the_first_run(self):
+    def test_equal_gpus_divide_each_template_with_long_steps_from_the_first_run(self):
         for slowdowns, shares in (([RTX_3060] * 2, (50, 50)), ([1, 1], (50, 50)), ([1] * 4, (25,) * 4)):
-            for model in (Z_IMAGE, KLEIN, FLUX, QWEN, WAN, LTX):
+            for model in (FLUX, QWEN, WAN, LTX, *([Z_IMAGE, KLEIN] if RTX_3060 in slowdowns else [])):
                 with self.subTest(slowdowns=slowdowns, model=model.name):
                     self.start(*slowdowns)
                     self.assertEqual(self.list_shares(model), (True, shares))
                     self.assertEqual(self.history["warning"], "", "the team has had the first step")
                     self.assertLess(self.seconds, model.load_seconds + 0.85 * self.time_alone())
+
+    def test_short_steps_are_divided_once_comfyui_has_timed_their_kernels(self):
+        fast = Z_IMAGE._replace(step_seconds=Z_IMAGE.step_seconds / division.MAX_KERNEL_SPEEDUP)
+        for model, shares in ((Z_IMAGE, (True, (50, 50))), (fast, None)):
+            self.start(1, 1)
+            self.assertEqual([self.list_shares(model) for _ in range(2)], [None, shares])
+
+    def test_a_slow_slot_divides_wan_but_not_z_image(self):
+        self.start(1, 1, slot_rate=3.2e9)
+        self.assertEqual([self.list_shares(model) for model in (Z_IMAGE, Z_IMAGE, WAN)], [None, None, (True, (50, 50))])
 
     def test_an_rtx_3090_with_a_3060_divides_wan_but_not_z_image(self):
         self.start(1, RTX_3060)

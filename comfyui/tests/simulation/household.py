@@ -64,6 +64,7 @@ class GPU:
     model_slowdowns: dict = dataclasses.field(default_factory=dict)  # Further factors, by the name of a model.
     outages: tuple = ()
     is_local: bool = True  # It is in ComfyUI's PC, and gets a child. Otherwise its PC accepts a guest child.
+    slot_rate: float = 0.0  # As its agent reports it. Only the forecasts see it.
 
     def find_outage(self, time):
         return next((outage for outage in self.outages if outage.start <= time < outage.end), None)

@@ -40,7 +40,7 @@ REPEATED = (events.SettingsRead, events.ClusterRead, events.QueueRead, events.Ti
 REPEATED += (events.TurnReached, events.GPUChosen, events.AnswerMissing)
 
 
-def _describe_gpu(name, is_local, is_absent, has_agents_model, equals_own):
+def _describe_gpu(name, is_local, is_absent, has_agents_model, equals_own, slot_rate):
     return gpus.GPU(
         name,
         gpus.Identity(name, name, "", ""),
@@ -51,6 +51,7 @@ def _describe_gpu(name, is_local, is_absent, has_agents_model, equals_own):
         is_local=is_local,
         memory_bytes=12 << 30,
         free_bytes=(4 if has_agents_model else 12) << 30,
+        slot_rate=slot_rate,
         uuid=name if is_local else "",
         accepts_guests=not is_local,
     )
@@ -292,7 +293,7 @@ class World:
         """Returns the arguments of _describe_gpu."""
         has_agents_model = self.loaded.get(gpu.name, (None,))[0] == AGENT
         equals_own = self._rated_slowdowns[gpu.name] == self._rated_slowdowns[self.household.gpus[0].name]
-        return gpu.name, gpu.is_local, self.is_reported_lost(gpu), has_agents_model, equals_own
+        return gpu.name, gpu.is_local, self.is_reported_lost(gpu), has_agents_model, equals_own, gpu.slot_rate
 
     def _estimate(self, action):
         """The coordinator knows each GPU's general speed, but not how well it suits a model."""

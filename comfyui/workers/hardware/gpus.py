@@ -176,6 +176,7 @@ def _list_local(answer: Answer, choices: Mapping[str, bool], usage: Usage) -> li
     with_own_uuid = [index for index in may_be_own if own and own.uuid and traits[index].uuid == own.uuid]
     surely_own = may_be_own if len(may_be_own) == 1 else with_own_uuid
     claims = {index: claim for claim in usage.claims for index in list_matches(claim.gpu, traits)}
+    own_slot_rate = min((_read_slot_rate(local[index].device) for index in surely_own), default=0.0)
     gpus = []
     for index, each in enumerate(local):
         if index in surely_own:
@@ -187,7 +188,7 @@ def _list_local(answer: Answer, choices: Mapping[str, bool], usage: Usage) -> li
         device = each.device
         if (is_own_use or is_shared) and not device.get("lost"):
             device = {**device, "other_use": ""}
-        gpu = _describe_gpu(answer, each.node, device, choices)
+        gpu = dataclasses.replace(_describe_gpu(answer, each.node, device, choices), own_slot_rate=own_slot_rate)
         gpu = dataclasses.replace(gpu, is_local=True, uuid="" if obstacle else child_key, direct_obstacle=obstacle)
         uuid = each.traits.uuid
         original = next((other for other in local[:index] if uuid and other.traits.uuid == uuid), None)
@@ -244,9 +245,15 @@ def _describe_gpu(answer: Answer, node: Node, device: Device, choices: Mapping[s
         is_on=not default_absence if choice is None else choice,
         memory_bytes=int(device.get("memory") or 0),
         free_bytes=int(device.get("free") or 0),
+        slot_rate=_read_slot_rate(device),
+        pinnable_bytes=node.get("pinnable_bytes"),
         is_full=bool(device.get("full")),
         lost_cause=_find_lost_cause(device),
     )
+
+
+def _read_slot_rate(device: Device) -> float:
+    return float(device.get("slot_bytes_per_second") or 0)
 
 
 def _describe_pc(answer: Answer, node: Node, choices: Mapping[str, bool], cluster_has_gpu: bool) -> GPU:
