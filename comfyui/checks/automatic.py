@@ -243,7 +243,7 @@ class Checker:
         models = [latest.model] if latest else []
         entry = status.describe_gpu(gpu.name, open_store().list_for_gpu(gpu), models, unchecked, bool(note))
         images = (*self._built_in.describe_images(gpu), *self._divisions.describe_images(gpu))
-        return {**entry, "lines": [*entry["lines"], *images]}
+        return {**entry, "lines": [*entry["lines"], *images, *status.describe_slot(gpu)]}
 
     def _explain_wait(self, gpu: Identity, workflow: Workflow) -> str:
         if gpu not in self._with_workers:
