@@ -61,8 +61,7 @@ def find_obstacle(model: torch.nn.Module, options: dict[str, Any]) -> str:
         if type(module).__name__ == "ComfyAttention" and attributes.get("function") and speed.OVERRIDE not in options:
             return "its file selects an attention kernel"
     # Members could decide differently about a cache, and a repeated step would find it half filled.
-    by_class = {type(module): module for module in (model, *(block for _, block in list_blocks(model)))}
-    if any(map(_keeps_state, by_class.values())):
+    if _keeps_state(model) or any(_keeps_state(block) for _, block in list_blocks(model)):
         return "it keeps a cache between steps"
     return find_layer_obstacle(model.modules())
 
