@@ -267,7 +267,10 @@ func (c comfyUI) requireSplitModelOnlyOnRequest() {
 }
 
 // origin says where a sampler has run.
-type origin struct{ Route, Engine string }
+type origin struct {
+	Route, Engine string
+	GPUs          []string
+}
 
 // readOrigin returns the origin of node 6 from the history of a finished prompt.
 func (c comfyUI) readOrigin(id string) origin {

@@ -17,20 +17,30 @@ const (
 	directEngine      = "comfyui" // in a prompt's history
 )
 
-// TestPortableDirectQueue has a child serve queues in one PC. testdata/two_gpus.py pretends that the CPU is two GPUs.
-func TestPortableDirectQueue(t *testing.T) {
+// startTwoGPUs starts a cluster, and a ComfyUI in which testdata/two_gpus.py pretends that the CPU is two GPUs.
+// base is its base directory.
+func startTwoGPUs(t *testing.T, base string) comfyUI {
 	_, checkout, python := findPortable(t)
-	base := t.TempDir()
 	writeModels(t, base)
-	pack, err := os.ReadFile(filepath.Join("testdata", "two_gpus.py"))
-	check(t, err)
-	check(t, os.WriteFile(createParent(t, base, "custom_nodes", "two_gpus.py"), pack, 0o600))
-	check(t, os.WriteFile(createParent(t, base, "input", "偏移.txt"), []byte("100"), 0o600))
+	copyPack(t, filepath.Join("testdata", "two_gpus.py"), base, "two_gpus.py")
 	pc := newMachine(t)
 	pc.expect(0, "", "comfy", "install", filepath.Join(base, "custom_nodes"))
 	pc.start(upCommand(t)...)
 	pc.expect(0, "", "token", "create", "--client", "studio", "--out", createParent(t, base, "user", "distorch.txt"))
-	comfy := startComfyUI(t, python, checkout, base)
+	return startComfyUI(t, python, checkout, base)
+}
+
+func copyPack(t *testing.T, source, base, name string) {
+	pack, err := os.ReadFile(source)
+	check(t, err)
+	check(t, os.WriteFile(createParent(t, base, "custom_nodes", name), pack, 0o600))
+}
+
+// TestPortableDirectQueue has a child serve queues in one PC.
+func TestPortableDirectQueue(t *testing.T) {
+	base := t.TempDir()
+	check(t, os.WriteFile(createParent(t, base, "input", "偏移.txt"), []byte("100"), 0o600))
+	comfy := startTwoGPUs(t, base)
 
 	// ComfyUI computes these images before it has a child.
 	samplers := []string{"KSampler", "PackSampler"}

@@ -96,7 +96,7 @@ status=0
 engine=./agent/engine/torch
 profile="$WINE_DIR/Comfy Üser" # not Wine's own profile, where the other tests would find this ComfyUI
 export WINE_PORTABLE="$profile/Downloads/ComfyUI_windows_portable"
-portable='^TestPortable(ComfyUI|DirectQueue|Archive)$'
+portable='^TestPortable(ComfyUI|DirectQueue|DividedImage|Archive)$'
 skip="PyTorch|$portable"
 case $selection in
 short) run_tests "$(entries short.txt)" "$@" ;;
@@ -127,7 +127,7 @@ comfyui | archive)
 	provide_comfyui "$WINE_PORTABLE"
 	export WINE_COMFYUI_PROFILE="Z:$profile"
 	skip=PyTorch
-	name='TestPortable(ComfyUI|DirectQueue)'
+	name='TestPortable(ComfyUI|DirectQueue|DividedImage)'
 	if [ "$selection" = archive ]; then
 		name=TestPortableArchive
 		env -u GOOS -u GOARCH make -s pack-archive PROGRAM="$WINE_DIR/distorch.exe" OUT="$profile/Downloads"
