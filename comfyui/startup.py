@@ -37,6 +37,7 @@ from .setup import demo_weights, local_proxy, owner_codes, terminal
 from .setup import routes as setup_routes
 from .setup import state as setup_state
 from .shared_forward import state as shared_forward_state
+from .shared_forward.row_proofs import RowProofs
 from .sidebar import page
 from .split_model.deferred import loops
 from .split_model.deferred import state as deferred_state
@@ -103,6 +104,7 @@ def _create_state(server: Any) -> None:
     weights_state.weight_guard_lock = threading.Lock()
 
     shared_forward_state.checked_combinations = LRU(shared_forward_state.MAX_COMBINATIONS)
+    shared_forward_state.row_proofs = RowProofs()
 
     nodes_state.loader_generations = stale.Generations(lambda forms: forms.refused or forms.watch.changes())
     nodes_state.read_demo_weights = demo_weights.read

@@ -99,7 +99,7 @@ class Hooks:
         return {} if self._active is None else self._active.prompt
 
     def install(self) -> None:
-        self._keys = interception.install(files.identify)
+        self._keys = interception.install()
         self._tracer = Tracer(files.identify, lambda: self._prompt, self._keys)
         self._tracer.install()
         queue_updated = self._server.queue_updated

@@ -12,7 +12,7 @@ from typing import Any
 
 from ..cluster import late
 from ..comfy_internals.host import call_cache, file_stamps
-from ..node_outputs.calls.description import NoKey
+from ..node_outputs.calls.keys import NoKey
 from ..node_outputs.outputs import absent, description, lineage, pack_files, replaced_code, results, shown, tracer
 from ..node_outputs.variables import labels, model_caches, usage
 from ..prompts import graph

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""ComfyUI's messages to and from one partner's worker during a shared sampling."""
+"""ComfyUI's messages to and from the partners' workers while one node samples."""
 
 from __future__ import annotations
 
@@ -9,12 +9,11 @@ import contextlib
 import logging
 import time
 from collections.abc import Iterator
-from typing import NamedTuple
 
 import comfy.model_management
 import torch
 
-from ..node_outputs.calls import keys, results, surroundings
+from ..node_outputs.calls import surroundings
 from ..node_outputs.outputs import pack_files, replaced_code
 from ..node_outputs.outputs.tracer import Tracer
 from ..node_outputs.variables import labels
@@ -22,7 +21,9 @@ from ..scheduler import events
 from ..scheduler.actions import Choice, Decision
 from ..scheduler.placement.division import Partner, Team
 from ..scheduler.reasons import Reason
-from ..shared_forward import steps
+from ..scheduler.state import State
+from ..scheduler.workers.job import Job
+from ..shared_forward import models, steps
 from ..workers.job_data.preparation import JobData
 from ..workers.protocol import payload
 from .driver.dispatcher import Dispatcher
@@ -43,25 +44,30 @@ class Unusable(Exception):
         self.is_stale = is_stale
 
 
-class Sampling(NamedTuple):
-    """ComfyUI's own sampling, which each partner's must equal."""
-
-    node: str
-    team: Team
-    key: keys.Key
-    rounded: dict[str, list[torch.Tensor]]  # From before the sampler has begun.
-
-
 class PartnerLink:
     """Only ComfyUI's execution thread uses it. Its methods raise Unusable."""
 
-    def __init__(self, dispatcher: Dispatcher, tracer: Tracer, sampling: Sampling, partner: Partner) -> None:
+    def __init__(self, dispatcher: Dispatcher, tracer: Tracer, node: str, team: Team, partner: Partner) -> None:
         self.partner = partner
         self._dispatcher = dispatcher
         self._tracer = tracer
-        self._sampling = sampling
+        self._node = node
+        self._team = team
         self._job: JobData | None = None
-        self._has_joined = False  # The worker's greeting has matched.
+        self._identity: models.Identity  # Of ComfyUI's own models.
+        self._unsent: bytes | None = None  # The running sampling, until the worker has a job.
+        self._has_joined = False  # The worker's greeting for that sampling has matched.
+
+    def offer(self, identity: models.Identity, sampling: bytes) -> None:
+        """Begins a sampling. It does not wait."""
+
+        def find_job(state: State) -> Job | None:
+            return state.running.partner_jobs.get(self.partner.gpu) if state.running else None
+
+        self._identity = identity
+        self._unsent = sampling
+        self._has_joined = False
+        self._use_job(self._dispatcher.query(find_job))
 
     def join(self) -> bool:
         """Returns False if the core lets this step begin without the worker."""
@@ -78,7 +84,7 @@ class PartnerLink:
             self._has_joined = True
         return True
 
-    def send(self, message: steps.Rows | steps.Invitation) -> None:
+    def send(self, message: steps.Rows | steps.Trial | steps.Invitation) -> None:
         assert self._job is not None
         with self._reading():
             self._job.rows.send(payload.encode(message, "the inputs of a step"))
@@ -112,12 +118,20 @@ class PartnerLink:
 
     def _ask(self, saved_seconds: float | None, waited_seconds: float) -> Decision:
         comfy.model_management.throw_exception_if_processing_interrupted()
-        question = events.RowsMissing(
-            self._sampling.node, self._sampling.team, self.partner, saved_seconds, waited_seconds
-        )
+        question = events.RowsMissing(self._node, self._team, self.partner, saved_seconds, waited_seconds)
         decision = self._dispatcher.decide(question, 0.0 if self._job else INTERRUPT_SECONDS)
-        self._job = self._dispatcher.effects.jobs.get(decision.job.id) if decision.job else None
+        self._use_job(decision.job)
         return decision
+
+    def _use_job(self, job: Job | None) -> None:
+        """Sends the sampling as soon as there is a job, so that the worker prepares it while ComfyUI does."""
+        self._job = self._dispatcher.effects.jobs.get(job.id) if job else None
+        if self._job is not None and self._unsent is not None:
+            sampling = self._unsent
+            self._unsent = None
+            with self._reading():
+                self._job.rows.send(sampling)
+            self.note_progress()
 
     @contextlib.contextmanager
     def _reading(self) -> Iterator[None]:
@@ -133,22 +147,20 @@ class PartnerLink:
         return Unusable(Reason.OTHER_SAMPLING(difference=difference), self.partner, has_other_model, is_stale)
 
     def _compare(self, greeting: steps.Greeting) -> None:
-        """The worker must have the same model, conditions and code."""
-        key = self._sampling.key
-        if greeting["key"] != key.whole:
-            raise self._refuse("another model or conditioning", has_other_model=True)
-        difference = surroundings.find_difference(key.surroundings, greeting["surroundings"])
-        if difference := difference or results.find_other_rounded(self._sampling.rounded, greeting["rounded"]):
+        """The worker must have the same models and code."""
+        if difference := models.find_other_model(self._identity, greeting["identity"]):
+            raise self._refuse(difference, has_other_model=True)
+        if difference := models.find_other_code(self._identity, greeting["identity"]):
             raise self._refuse(difference)
         if greeting["runtime"] != steps.describe_runtime():
             self.partner = self.partner._replace(is_equal=False)
 
     def _compare_observed(self, observed: steps.Observed) -> None:
-        """The key covers only the code of the sampling, but a pack may have loaded the model."""
+        """The identity covers only the code of the sampling, but a pack may have loaded the model."""
         assert self._job is not None
         for label, cause in replaced_code.explain_differences(self._tracer.code.describe(), observed["code"]).items():
             is_unused = replaced_code.is_function(label) and label in observed["unused_code"]
-            if not is_unused and label not in surroundings.CALLERS:  # The key covers the arguments that those pass on.
+            if not is_unused and label not in surroundings.CALLERS:  # Those run before the sampling is sent.
                 # Only an earlier job may have used a function.
                 raise self._refuse(f"used {cause}", is_stale=replaced_code.is_function(label))
         if found := pack_files.find_mismatch(observed["files"], labels.list_installed_packs()):
@@ -156,3 +168,42 @@ class PartnerLink:
         used = observed["variables"]
         if label := used["changed"] or self._tracer.variables.find_difference(used, None, self._job.job.is_guest):
             raise self._refuse(f"another value of the variable {labels.show(label)}")
+
+
+class Partners:
+    """The team of one node, for all samplings of that node. Only ComfyUI's execution thread uses it."""
+
+    def __init__(self, dispatcher: Dispatcher, tracer: Tracer, node: str, team: Team) -> None:
+        self.dispatcher = dispatcher
+        self.planned_team = team
+        self.links = [PartnerLink(dispatcher, tracer, node, team, partner) for partner in team.partners]
+        self.has_left = False
+        self.saved_seconds = 0.0  # ComfyUI would have needed these for the rows that it has sent.
+        self.waited_seconds = 0.0  # For those rows.
+        self._node = node
+
+    @property
+    def team(self) -> Team:
+        """A partner's greeting may have shown that it is not equal."""
+        return self.planned_team._replace(partners=tuple(link.partner for link in self.links))
+
+    def begin(self) -> None:
+        """Starts the workers' jobs if they have none, and the time for which a first step waits for them."""
+        self.dispatcher.post(events.SharingBegan(self._node, self.planned_team))
+
+    def end(self, event: events.SharingEnded) -> None:
+        """Dismisses the partners once."""
+        if not self.has_left:
+            self.has_left = True
+            self.dispatcher.post(event)
+
+    def dismiss(self, cause: Unusable) -> None:
+        self.end(events.SharingEnded(self.team, str(cause), cause.culprit, cause.has_other_model, cause.is_stale))
+
+    def offer(self, identity: models.Identity, sampling: bytes) -> None:
+        self.begin()
+        try:
+            for link in self.links:
+                link.offer(identity, sampling)
+        except Unusable as error:
+            self.dismiss(error)

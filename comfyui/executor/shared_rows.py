@@ -29,6 +29,10 @@ class Part(NamedTuple):
     def select(self, listed: list[Any]) -> list[Any]:
         return [each if index in self.conditions else None for index, each in enumerate(listed)]
 
+    def describe(self, step: Step) -> steps.Rows:
+        images = self.images
+        return steps.Rows(conditions=self.select(step.names), x=step.x[images], timestep=step.timestep[images])
+
     def count_rows(self, x: torch.Tensor) -> int:
         return len(self.conditions) * len(x[self.images])
 
@@ -59,12 +63,11 @@ def _compute_part(step: Step, part: Part) -> Outputs:
 class SharedRows(SharedSampling):
     """ComfyUI divides a step in the same way if it must compute the partner's rows too, so the rounding stays."""
 
-    _waited_seconds = 0.0  # For all of the partner's rows.
-
     def _compute(self, step: Step) -> Outputs:
         parts = divide_step(step.model, step.conds, len(step.x), self._links[0].partner.percent)
-        if parts is None:
-            return step.compute()
+        return step.compute() if parts is None else self._divide(step, parts)
+
+    def _divide(self, step: Step, parts: tuple[Part, Part]) -> Outputs:
         outputs = [torch.zeros_like(step.x) for _ in step.conds]
         for part, computed in zip(parts, self._compute_parts(step, *parts)):
             for index, output in zip(part.conditions, computed):
@@ -75,15 +78,18 @@ class SharedRows(SharedSampling):
         self.is_divided = True
         x = step.x
         step_start = time.perf_counter()
-        sent = steps.Rows(conditions=other.select(step.names), x=x[other.images], timestep=step.timestep[other.images])
+        sent = other.describe(step)
         is_sent = self._try(lambda: self._send(sent))
         start = time.perf_counter()
         own_outputs = _compute_part(step, own)
         other_outputs = None
+        whole_seconds = 0.0
         if is_sent:
             own_outputs[-1].flatten()[0].item()  # It waits for the GPU.
-            self._saved_seconds += (time.perf_counter() - start) * other.count_rows(x) / own.count_rows(x)
-            other_outputs = self._try(lambda: self._receive(sent["x"], len(other.conditions)))
+            row_seconds = (time.perf_counter() - start) / own.count_rows(x)
+            whole_seconds = row_seconds * (own.count_rows(x) + other.count_rows(x))
+            self._partners.saved_seconds += row_seconds * other.count_rows(x)
+            other_outputs = self._try(lambda: self._receive([sent["x"]] * len(other.conditions)))
         shares = {wording.THIS_GPU: own.count_rows(x)}
         if other_outputs is None:
             self.has_replaced_partner = True
@@ -93,20 +99,25 @@ class SharedRows(SharedSampling):
             shares[self._links[0].partner.gpu] = other.count_rows(x)
             if not self._step_count:
                 self.first_own_rows = len(own.conditions), len(x[own.images])
-        self._record_step(shares, step_start)
+        self._record_step(shares, step_start, whole_seconds)
         return own_outputs, other_outputs
 
-    def _send(self, sent: steps.Rows) -> bool:
+    def _send(self, sent: steps.Rows | steps.Trial) -> bool:
         """Returns False if the worker is not ready for this step."""
         if has_joined := self._links[0].join():
             self._links[0].send(sent)
         return has_joined
 
-    def _receive(self, x: torch.Tensor, count: int) -> Outputs:
+    def _receive(self, latents: list[torch.Tensor]) -> Outputs:
+        partners = self._partners
         start = time.perf_counter()
-        outputs = self._links[0].receive(self._saved_seconds, self._waited_seconds)
-        self._waited_seconds += time.perf_counter() - start
+        outputs = self._links[0].receive(partners.saved_seconds, partners.waited_seconds)
+        partners.waited_seconds += time.perf_counter() - start
+        return self._check_shapes(outputs, latents)
+
+    def _check_shapes(self, outputs: Outputs, latents: list[torch.Tensor]) -> Outputs:
+        """latents has the input of each expected output."""
         found = [(each.shape, each.dtype) if isinstance(each, torch.Tensor) else None for each in outputs]
-        if found != [(x.shape, x.dtype)] * count:
+        if found != [(x.shape, x.dtype) for x in latents]:
             raise Unusable(Reason.ROWS_UNREADABLE(error="the rows have another shape or type"), self._links[0].partner)
         return outputs

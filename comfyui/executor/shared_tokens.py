@@ -50,9 +50,7 @@ class SharedTokens(SharedSampling):
         # Of the latest steps: the seconds beyond ComfyUI's share of that time.
         self._delays = collections.deque([0.0] * JUDGED_STEPS, JUDGED_STEPS)
 
-    def _find_obstacle(self, guider: Any) -> str:
-        if obstacle := super()._find_obstacle(guider):
-            return obstacle
+    def find_obstacle(self, guider: Any) -> str:
         options = getattr(guider, "model_options", guider.model_patcher.model_options)["transformer_options"]
         cause = blocks.find_obstacle(guider.model_patcher.model.diffusion_model, options)
         cause = cause or self._dispatcher.checks.explain_wrong_division(self._item)
@@ -103,7 +101,7 @@ class SharedTokens(SharedSampling):
             self._dispatcher.checks.note_division(self._item)
         self.is_divided = True
         names = (wording.THIS_GPU, *(link.partner.gpu for link in self._links))
-        self._record_step(dict(zip(names, self._team.list_shares())), start)
+        self._record_step(dict(zip(names, self._team.list_shares())), start, self._whole_step_seconds)
         return outputs
 
     def _invite(self) -> Member:

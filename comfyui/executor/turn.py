@@ -57,7 +57,9 @@ class Turn(progress.ProgressHandler):
         self._plan = running.item.plan
         self._earlier = running.restart  # It is set in the second run.
         self._early_inputs = EarlyInputs(dispatcher, running.item, self._find_local)
-        self._chooser = WayChooser(dispatcher, substituter, call_keys, tracer, running, self._early_inputs)
+        self._chooser = WayChooser(
+            dispatcher, substituter, call_keys, tracer, running, self._early_inputs, self._find_local
+        )
         self._stepped_node = ""  # The latest one that has reported a step.
         self._has_keys = False  # In ComfyUI's cache.
         self._computed: set[str] = set()  # The nodes that have run at their turn.

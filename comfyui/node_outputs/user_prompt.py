@@ -231,8 +231,10 @@ class Overlay:
                 continue
             if node in self._loaders:
                 changed[socket] = [graph.read_constant(self._original, node, name)]
-            elif not graph.is_link(inputs.get(name)):  # It is the output with a loader's file name.
-                changed[socket] = [inputs.get(name)]
+            elif name not in inputs:  # A stand-in has its own inputs.
+                continue
+            elif not graph.is_link(inputs[name]):  # It is the output with a loader's file name.
+                changed[socket] = [inputs[name]]
             elif (other := get_cache(inputs[name][0], node)) is not None:
                 changed[socket] = other.outputs[inputs[name][1]]
             else:

@@ -118,7 +118,10 @@ class Dataflow:
     # The following methods are about models.
 
     def find_models(self, node: str, socket: int) -> frozenset[Model]:
-        """Returns the models that an output may hold. An unknown type, such as a pipe, may hold all of its node's."""
+        """Returns the models that an output may hold. An unknown type, such as a pipe, may hold all of its node's.
+
+        The pipe of a loader that also returns a MODEL holds that MODEL.
+        """
         kind, taken = self.type_of(node, socket), self.taken[node]
         if kind == "CONDITIONING" and any(model.type in CONDITIONING_MODEL_TYPES for model in taken):
             return frozenset(model for model in taken if model.type in (*CONDITIONING_MODEL_TYPES, "VAE"))
@@ -129,7 +132,8 @@ class Dataflow:
         elif kind == "MODEL":
             taken = frozenset(model for model in taken if model.type != "CLIP")
         is_new = self.is_loader(node) and all(model.type != kind for model in taken)
-        return taken | {Model(node, kind)} if is_new else taken
+        is_pipe = is_new and kind not in WEIGHT_TYPES and not taken and "MODEL" in self.classes[node].outputs
+        return taken | {Model(node, "MODEL" if is_pipe else kind)} if is_new else taken
 
     def passes_model(self, node: str) -> bool:
         return any(self.find_models(node, socket) for socket in self.sockets[node])
@@ -162,6 +166,18 @@ class Dataflow:
         """A sampler without a MODEL counts all its loaders, or itself if it loads its own model."""
         others = frozenset(model.loader for model in self.taken[sampler])
         return self.find_diffusion_loaders(sampler) or others or frozenset([sampler])
+
+    def list_model_links(self, sampler: str) -> tuple[Link, ...]:
+        """Returns the outputs from which a sampler gets its diffusion models and its ControlNets.
+
+        ComfyUI's guiders only bundle those with texts, which a partner then need not encode.
+        """
+        found = []
+        for link in self.sources[sampler]:
+            is_guider = self.type_of(*link) == "GUIDER" and self.classes[link[0]].is_builtin
+            found += self.sources[link[0]] if is_guider else [link]
+        kinds = {"MODEL", "CONTROL_NET"}
+        return tuple(sorted({link for link in found if any(each.type in kinds for each in self.find_models(*link))}))
 
     def identify_loader(self, node: str) -> str:
         """The models of a loader do not depend on its other work, such as encoding a text."""

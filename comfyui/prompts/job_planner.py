@@ -192,6 +192,7 @@ class Planner:
             adoptable=adoptable,
             skippable_loaders=self._list_skippable_loaders(in_job),
             has_unknown_work=self._has_unknown_work(in_job, adoptable),
+            unshareable=self._find_unshareable(in_job, blocked),
             left_out=next((blocked[node] for node in staying if flow.is_likely_costly(node)), None),
         )
 
@@ -207,6 +208,30 @@ class Planner:
             for source, socket in links(value).values():
                 used[source].add(socket)
         return {node: frozenset(used[node]) for node in allowed if self._flow.has_only_data(node)}
+
+    def _find_unshareable(self, in_job: Container[str], blocked: Mapping[str, Refusal]) -> dict[str, Refusal]:
+        """Returns the samplers whose models a partner cannot build. ComfyUI sends it the data of earlier samplers."""
+        flow = self._flow
+
+        def find_missing(node: str, given: dict[str, str]) -> str:
+            if node in self._inputs or node in in_job and node in flow.sampled and flow.has_only_data(node):
+                return ""
+            if node not in in_job or node in flow.samplers:
+                return node
+            return "" if flow.is_lazy(node) else next(filter(None, given.values()), "")
+
+        missing = graph.fold(flow.prompt, flow.samplers, find_missing)
+        refusals = {}
+        for sampler in flow.samplers:
+            node = next(filter(None, (missing[source] for source, _ in flow.list_model_links(sampler))), "")
+            if not flow.find_diffusion_loaders(sampler):
+                refusals[sampler] = flow.refuse(Obstacle.OWN_SAMPLING, sampler)
+            elif node in flow.samplers:
+                source = graph.describe_node(flow.prompt, node)
+                refusals[sampler] = flow.refuse(Obstacle.MODEL_FROM_SAMPLER, sampler, source)
+            elif node:
+                refusals[sampler] = blocked.get(node) or flow.refuse(Obstacle.NOT_IN_JOB, node)
+        return refusals
 
     def _is_adoptable(self, node: str, skippable_patches: Container[str]) -> bool:
         flow = self._flow

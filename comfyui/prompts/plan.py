@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
 INPUT_NODE = "DistorchLookaheadInput"  # replaces a node whose outputs only ComfyUI can compute
 PRELOAD_NODE = "DistorchLookaheadPreload"  # moves a model to a child's GPU before Run
+PARTNER_NODE = "DistorchLookaheadPartner"  # replaces a sampler in a job that computes parts of its steps
 LOADER_PREFIX = "DistorchLoad"
 RUN_ON_CLUSTER = "DistorchRunOnCluster"
 CHAINING_CLASSES = re.compile("shark.*sampler", re.IGNORECASE)  # RES4LYF's samplers, whose LATENT holds their model
@@ -101,6 +102,7 @@ class JobPlan:
     skippable_loaders: frozenset[str] = frozenset()  # See job_data/sole_copies.py.
     missing_loaders: frozenset[str] = frozenset()  # They load Plan.missing_files, so ComfyUI skips them.
     has_unknown_work: bool = False  # It computes more than ComfyUI's own samplers, encoders and decoders.
+    unshareable: dict[str, Refusal] = dataclasses.field(default_factory=dict)  # Samplers whose models it cannot build.
     left_out: Refusal | None = None  # Why the first costly node outside the job stays in ComfyUI.
 
     def runs(self, node: str) -> bool:
@@ -167,6 +169,7 @@ class Plan:
     # These facts are about the models.
     # It has the loaders of the diffusion models of each sampler that another GPU may compute.
     loaders: dict[str, frozenset[str]] = dataclasses.field(default_factory=dict)
+    model_links: dict[str, tuple[Link, ...]] = dataclasses.field(default_factory=dict)  # See Dataflow.list_model_links.
     movable: dict[str, Move] = dataclasses.field(default_factory=dict)  # Loaders whose models another GPU may have.
     unreplaced: dict[str, Refusal] = dataclasses.field(default_factory=dict)  # Listed loaders without a replacement.
     files: frozenset[str] = frozenset()  # The digests of the diffusion models' loaders.

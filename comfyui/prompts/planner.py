@@ -189,6 +189,7 @@ def _add_facts(plan: Plan, flow: Dataflow, loaders: dict[str, frozenset[str]]) -
         sampled=frozenset(flow.sampled),
         shareable=frozenset(filter(flow.has_only_data, on_cluster & flow.sampled)).union(job.shareable),
         loaders=loaders,
+        model_links={node: flow.list_model_links(node) for node in loaders},
         files=files,
         weights=frozenset(flow.digests[node] for node in flow.order if _changes_weights(flow, node, plan.movable)),
         shape=graph.digest([sorted(files), max(map(work.count_conditions, loaders)), _describe_sizes(flow)]),

@@ -30,6 +30,11 @@ class Obstacle(enum.Enum):
     LOCAL_OUTPUT = "{node} has an output that only ComfyUI can read"
     SHARED_MODEL = "{node} shares a model with {detail}, which runs in ComfyUI"
 
+    # These keep a sampler's steps from being shared.
+    OWN_SAMPLING = "{node} does not sample with ComfyUI's own type of model, so its steps cannot be shared"
+    MODEL_FROM_SAMPLER = "{node} gets its model or its ControlNet through {detail}. Connect it around that node"
+    NOT_IN_JOB = "{node} runs only in ComfyUI"
+
     # These keep a node from a guest's job.
     NOT_FOR_GUESTS = "{node} may not run for another PC"
     NO_CONSENT = '{node} runs for another PC only after "Add node packs" or "Allow all installed nodes" on that PC'

@@ -393,6 +393,7 @@ class SamplingEnded(Event):
     team: Team | None = None  # It is set if ComfyUI has divided its own steps.
     has_replaced_partner: bool = False  # ComfyUI has computed a partner's rows, or some of those steps whole.
     shares: str = ""  # See Origin.shares.
+    has_whole_steps: bool = False  # A repetition may divide some steps that ComfyUI has computed whole.
 
 
 @dataclass(frozen=True)
@@ -408,7 +409,7 @@ class SamplerTimed(Event):
 
 @dataclass(frozen=True)
 class SharingBegan(Event):
-    """A sampling with partners is about to load its model, so their children can do the same."""
+    """A node with partners begins, so their children can build its model. Each of its samplings repeats it."""
 
     node: str
     team: Team
@@ -426,14 +427,24 @@ class RowsMissing(Event):
 
 
 @dataclass(frozen=True)
+class Whole:
+    """Why ComfyUI has computed a sampling alone although its partners are usable. Other samplings may be shared."""
+
+    reason: str  # A clause.
+    is_temporary: bool = False  # The next Run of the same workflow may share it.
+
+
+@dataclass(frozen=True)
 class SharingEnded(Event):
-    """A sampling needs its partners no longer."""
+    """A node needs its partners no longer."""
 
     team: Team
     obstacle: str = ""  # A clause, if it could not use them to its end.
     culprit: Partner | None = None  # It has caused that obstacle. None stands for the model, its patches or its size.
     has_other_model: bool = False  # The child's sampling had another key.
     is_stale: bool = False  # The worker has used a differing file or function, which only a new worker forgets.
+    is_divided: bool = True  # It is False if all steps were whole.
+    whole: Whole | None = None
 
 
 @dataclass(frozen=True)

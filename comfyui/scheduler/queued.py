@@ -178,6 +178,8 @@ class Running:
     shared_sampler: SharedSampler | None = None
     partner_jobs: dict[str, Job] = dataclasses.field(default_factory=dict)  # By GPU: those for that sampler.
     partner_obstacle: str = ""  # A clause on why ComfyUI computes all further steps alone.
+    whole_reason: str = ""  # A clause on why ComfyUI has computed one of its samplings alone. See events.Whole.
+    may_share_later: bool = False  # Such a reason was temporary.
     waited_seconds: float = 0.0  # For results that had not arrived.
     offered: set[str] = dataclasses.field(default_factory=set)  # The digests of its nodes that have run.
 

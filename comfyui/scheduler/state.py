@@ -268,15 +268,15 @@ class State:
         """Returns the kind of job that a GPU gets.
 
         A consenting guest counts as equipped once its classes are known, or if it would otherwise get no job. Proofs of
-        another version cover only a consenting guest's job, and shared steps need ComfyUI's own data.
+        another version cover only a consenting guest's job, and a partner's hints should come from this PC.
         """
         listed = self.household.find(gpu)
         kind = listed.worker_kind if listed else WorkerKind.LOCAL
-        if kind is not WorkerKind.CONSENTING or shares_steps or gpu in self.proofs.versions or plan.missing_files:
+        if kind is not WorkerKind.CONSENTING or gpu in self.proofs.versions or plan.missing_files:
             return kind
         has_job = gpu in plan.equipped_jobs and plan.find_job(WorkerKind.EQUIPPED, gpu) is not None
         is_preferred = has_job and not self.backoffs.is_suspended(backoffs.identify_equipped(plan, gpu))
-        return WorkerKind.EQUIPPED if is_preferred or plan.find_job(kind) is None else kind
+        return WorkerKind.EQUIPPED if is_preferred and not shares_steps or plan.find_job(kind) is None else kind
 
     def find_job(self, plan: Plan, gpu: str, shares_steps: bool = False) -> JobPlan | None:
         """Returns the nodes that a GPU's worker would run, or None if that worker is refused."""

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Computes some rows or some tokens of each step of a sampling that ComfyUI runs."""
+"""Computes some rows or some tokens of each step of the samplings that one of ComfyUI's nodes runs."""
 
 from __future__ import annotations
 
@@ -13,47 +13,63 @@ import comfy.model_management
 import comfy.samplers
 import torch
 
-from ..comfy_internals.host.call_cache import Call
 from ..comfy_internals.host.file_stamps import Stamps
-from ..node_outputs.calls import keys, results
+from ..node_outputs.calls import results
 from ..node_outputs.must_stay import MustStay
 from ..node_outputs.outputs.replaced_code import ReplacedCode
 from ..node_outputs.outputs.unused_code import UnusedCode
 from ..node_outputs.variables.watch import VariableWatch
-from . import steps
+from . import samplings, steps
 from .block_check import BlockCheck
 from .exchange import Exchange, MemberLost
 from .member import Member
+from .models import Models
 
 Compute = Callable[[Any], list[torch.Tensor]]  # It takes steps.Rows.
 
 
-def serve(
-    call: Call,
-    key: keys.Key,
-    exchange: Callable[[steps.Greeting | steps.Answer], Any],
-    check: Callable[[], None],
-    variables: VariableWatch,
-    code: ReplacedCode,
-    unused: UnusedCode,
-    read_files: Callable[[], Stamps],
-    warms_up: bool,
-    is_guest: bool,
-) -> NoReturn:
-    """Answers until ComfyUI cancels the job.
+class StepServer:
+    """It serves one job. Only the thread that executes nodes uses it."""
 
-    exchange sends an answer, and returns the next message. check raises an error if an answer must not be used.
-    """
-    greeting = steps.Greeting(
-        key=key.whole,
-        runtime=steps.describe_runtime(),
-        surroundings=key.surroundings,
-        rounded=results.read_rounded(call),
-    )
+    def __init__(
+        self,
+        models: Models,
+        exchange: Callable[[steps.Greeting | steps.Answer | None], Any],
+        check: Callable[[], None],
+        variables: VariableWatch,
+        code: ReplacedCode,
+        unused: UnusedCode,
+        read_files: Callable[[], Stamps],
+        warms_up: bool,
+        is_guest: bool,
+    ) -> None:
+        """exchange sends an answer, and returns the next message. check raises an error if an answer is unusable."""
+        self._models = models
+        self._exchange = exchange
+        self._check = check
+        self._variables = variables
+        self._code = code
+        self._unused = unused
+        self._read_files = read_files
+        self._warms_up = warms_up
+        self._is_guest = is_guest
+        self._message: Any = None  # The latest one from ComfyUI.
 
-    def answer_forever(
-        guider: Any, sigmas: torch.Tensor, extra_args: Any, _: Any, noise: torch.Tensor, *__: Any
-    ) -> Any:
+    def serve(self) -> NoReturn:
+        """Answers until ComfyUI cancels the job."""
+        self._read_files()  # That caches the digests, for which no step should wait.
+        self._message = self._exchange(None)
+        while True:
+            sampling = self._message
+            steps.replace_sampler(samplings.unpack(sampling, self._models), self._serve_steps).run()
+            if self._message is sampling:
+                raise RuntimeError("this sampling has no steps")
+
+    def _serve_steps(
+        self, guider: Any, sigmas: torch.Tensor, extra_args: Any, _: Any, noise: torch.Tensor, *__: Any
+    ) -> torch.Tensor:
+        """Takes the place of a sampler. It returns when the next sampling arrives."""
+
         def compute_on_gpu(rows: steps.Rows) -> list[torch.Tensor]:
             conds = [None if name is None else guider.conds[name] for name in rows["conditions"]]
             x = rows["x"].to(noise.device)
@@ -63,33 +79,42 @@ def serve(
             )
             return [output for output, listed in zip(outputs, conds) if listed is not None]
 
-        def compute_rows(rows: steps.Rows) -> list[torch.Tensor]:
-            return [output.cpu() for output in compute_on_gpu(rows)]
+        def compute_rows(message: Any) -> list[torch.Tensor]:
+            return [output.cpu() for rows in message.get("parts", [message]) for output in compute_on_gpu(rows)]
 
         compute: Compute = compute_rows
-        if warms_up:  # Dynamic VRAM loads the weights in the first forward, for which no step should wait.
+        if self._warms_up:  # Dynamic VRAM loads the weights in the first forward, for which no step should wait.
+            self._warms_up = False
             compute({"conditions": list(guider.conds)[:1], "x": noise, "timestep": sigmas[0].expand(len(noise))})
-        read_files()  # That caches the digests, for which no step should wait either.
-        rows = exchange(greeting)
-        if "address" in rows and not is_guest:
-            compute = _accept(rows, guider.model_patcher, compute_on_gpu, stack)
-            rows = exchange(steps.Answer(outputs=[], observed=None))
-        with variables.watching(None, ()) as observation:
-            outputs = compute(rows)
+        self._message = self._exchange(steps.Greeting(identity=self._models.identity, runtime=steps.describe_runtime()))
+        with contextlib.ExitStack() as stack:
+            if "address" in self._message and not self._is_guest:
+                compute = _accept(self._message, guider.model_patcher, compute_on_gpu, stack)
+                self._message = self._exchange(steps.Answer(outputs=[], observed=None))
+            is_first = True
+            while "arguments" not in self._message:
+                self._message = self._exchange(self._answer(compute, is_first or "parts" in self._message))
+                is_first = False
+        return noise
+
+    def _answer(self, compute: Compute, is_observed: bool) -> steps.Answer:
+        answer = self._observe(compute) if is_observed else steps.Answer(outputs=compute(self._message), observed=None)
+        self._check()
+        results.check_finite(answer["outputs"])
+        return answer
+
+    def _observe(self, compute: Compute) -> steps.Answer:
+        with self._variables.watching(None, ()) as observation:
+            outputs = compute(self._message)
         if observation.obstacle:
             raise MustStay(observation.obstacle)
         observed = steps.Observed(
-            variables=observation.usage, code=code.describe(), unused_code=unused.list_unused(), files=read_files()
+            variables=observation.usage,
+            code=self._code.describe(),
+            unused_code=self._unused.list_unused(),
+            files=self._read_files(),
         )
-        answer = steps.Answer(outputs=outputs, observed=observed)
-        while True:
-            check()
-            results.check_finite(answer["outputs"])
-            answer = steps.Answer(outputs=compute(exchange(answer)), observed=None)
-
-    with contextlib.ExitStack() as stack:
-        steps.replace_sampler(call, answer_forever).run()
-    raise RuntimeError("this sampling has no steps")
+        return steps.Answer(outputs=outputs, observed=observed)
 
 
 def _accept(invitation: steps.Invitation, patcher: Any, compute: Compute, stack: contextlib.ExitStack) -> Compute:

@@ -26,7 +26,7 @@ NODE_STATE = "test_node_state.DirectChild"
 FAILURES = "test_job_failures.Jobs"
 DIRECT_QUEUE = "test_direct_queue.DirectQueue"
 LATER_NOISE = "test_direct_calls.Noise.test_a_generator_continues_from_the_state_of_comfyuis_gpu"
-DECODING_KEY = "test_call_keys.Keys.test_each_positional_and_named_argument_of_a_decoding_changes_its_key"
+PACKS_NODES = "test_shared_steps.PacksNodes"
 ACCESS = "test_http_routes.AccessLevels.test_each_route_admits_only_its_callers"
 
 
@@ -97,10 +97,10 @@ FAULTS = {
         "test_queue.Queue.test_a_function_that_only_comfyui_has_replaced_is_never_skipped",
     ),
     "ignored-patches": Fault(
-        "node_outputs/calls/description.py",
-        "if not patcher.patches:",
-        "if True:",
-        "test_call_keys.Keys.test_each_other_part_changes_the_key",
+        "shared_forward/models.py",
+        'if lineage.find_difference(own["patches"], other["patches"]):',
+        "if False:",
+        "test_call_keys.Identities.test_a_patch_of_the_cached_model_is_a_difference",
     ),
     "cached-exclusion": Fault(
         "executor/hooks.py",
@@ -199,9 +199,17 @@ FAULTS = {
         "if False:",
         "test_route_queue.Routes.test_a_chosen_gpu_samples_again_although_the_cache_has_another_gpus_image",
     ),
-    "ignored-keywords": Fault("node_outputs/calls/keys.py", "type)], call.kwargs]", "type)]]", DECODING_KEY),
-    "ignored-arguments": Fault(
-        "node_outputs/calls/keys.py", "for value in call.args if", "for value in call.args[:2] if", DECODING_KEY
+    "mixed-rows": Fault(
+        "executor/patched_rows.py",
+        "self._refuse(Reason.MIXES_ROWS(node=self.patch.node))",
+        "pass",
+        f"{PACKS_NODES}.test_a_patch_that_mixes_rows_or_keeps_state_in_its_last_step_is_never_shared",
+    ),
+    "changed-by-sampler": Fault(
+        "executor/shared_node.py",
+        "and models.have_changed()",
+        "and False",
+        f"{PACKS_NODES}.test_a_detailer_that_changes_its_model_samples_in_comfyui",
     ),
     "other-changes": Fault(
         "executor/output_adoption.py",

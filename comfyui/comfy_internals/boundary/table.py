@@ -45,6 +45,7 @@ _OVERLAY = "the executor has the user's prompt, and follows the rewritten one"
 _WRAPPED = "a loader is replaced only if no other pack has wrapped it"
 _FOREIGN_MERGE = "a model is recorded if another pack has replaced it"
 _CACHED_CALL = "a child observes this call"
+_SENT_SAMPLING = "a partner rebuilds a sampling from its data"
 _EARLY_NODES = "nodes run outside the executor's order"
 _GPU_BUDGET = "a worker divides its memory with ComfyUI"
 _HANDOVER = "a shared prompt drops ComfyUI's own models from its cache"
@@ -417,6 +418,9 @@ _NODE_OUTPUTS = [
         "SAMPLERS", "SCHEDULERS"),
     *declare(Feature.NODE_OUTPUTS, Use.READ, "it runs before the call", "comfy.sample", "sample optional"),
     *declare(Feature.NODE_OUTPUTS, Use.READ, "it runs before the call", "comfy.samplers", "sample optional"),
+    *declare(Feature.NODE_OUTPUTS, Use.READ, _SENT_SAMPLING, "comfy.samplers:CFGGuider", "__init__(model_patcher)",
+        "sample(noise, latent_image, sampler, sigmas, denoise_mask=, ..., seed=)", ".original_conds"),
+    *declare(Feature.NODE_OUTPUTS, Use.READ, _SENT_SAMPLING, "comfy.clip_vision", "Output"),
     *declare(Feature.NODE_OUTPUTS, Use.READ, "a key covers the changes of a model", _PATCHER,
         ".patches", ".hook_patches", ".forced_hooks", ".backup", ".object_patches_backup"),
     *declare(Feature.NODE_OUTPUTS, Use.READ, "a key follows a model that a node loads again and compiles", _PATCHER,

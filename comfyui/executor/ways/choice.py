@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import concurrent.futures
-import functools
 import logging
 from collections.abc import Callable, Collection
 from typing import TypeVar
@@ -27,14 +26,13 @@ from ..driver.dispatcher import Dispatcher
 from ..early_inputs import EarlyInputs
 from ..job_reader import INTERRUPT_SECONDS
 from ..running import RunningPrompt
-from ..shared_rows import SharedRows
-from ..shared_tokens import SharedTokens
+from ..shared_node import SharedNode
 from ..substituter import Substituter
 from .adopted_job import AdoptedJob
 from .alone import Alone
 from .shared_forward import SharedForward
 from .split_model import SplitModel
-from .way import Way
+from .way import FindOutputs, Way
 
 log = logging.getLogger("distorch")
 
@@ -55,6 +53,7 @@ class WayChooser:
         tracer: Tracer,
         running: RunningPrompt,
         early_inputs: EarlyInputs,
+        find_outputs: FindOutputs,
     ) -> None:
         self.is_cancelled = False  # During a wait, which has then taken ComfyUI's interrupt flag.
         self._dispatcher = dispatcher
@@ -63,6 +62,7 @@ class WayChooser:
         self._tracer = tracer
         self._running = running
         self._early_inputs = early_inputs
+        self._find_outputs = find_outputs
         self._item = running.item
         self._plan = running.item.plan
 
@@ -79,14 +79,10 @@ class WayChooser:
         running = self._running
         placement = placed.placement
         if placement is None:
-            make_tokens = functools.partial(SharedTokens, self._item)
-            samplings = {
-                node: (make_tokens if team.divides_tokens else SharedRows)(
-                    dispatcher, self._keys, self._tracer, node, team
-                )
-                for node, team in placed.teams
-            }
-            return SharedForward(dispatcher, running, samplings) if samplings else Alone(dispatcher, running)
+            nodes = {node: SharedNode(dispatcher, self._tracer, self._item, node, team) for node, team in placed.teams}
+            if not nodes:
+                return Alone(dispatcher, running)
+            return SharedForward(dispatcher, running, nodes, self._find_outputs)
         if placement.keeps_loaders:
             assert data is not None
             return AdoptedJob(dispatcher, running, self._substituter, self._tracer, placement, data)

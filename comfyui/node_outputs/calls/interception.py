@@ -7,14 +7,11 @@ from __future__ import annotations
 
 import importlib
 import inspect
-from collections.abc import Callable
-from typing import Any
 
 import nodes
 
 from ...comfy_internals import boundary
 from ...comfy_internals.host import call_cache
-from ...prompts import graph
 from .keys import Keys
 from .tracking import Tracker
 
@@ -28,9 +25,9 @@ METHODS = {
 NODE_CLASSES = ("HunyuanVideo15LatentUpscaleWithModel", "ImageUpscaleWithModel", "LTXVLatentUpsampler")
 
 
-def install(stamp_files: Callable[[graph.Node], Any]) -> Keys:
-    """Call it before the other hooks of the executor are installed. If the feature is off, no call gets a key."""
-    tracker = Tracker(stamp_files)
+def install() -> Keys:
+    """Call it before the other hooks of the executor are installed. It does nothing if the feature is off."""
+    tracker = Tracker()
     if boundary.is_on(boundary.Feature.NODE_OUTPUTS):
         _intercept_methods()
         tracker.install()

@@ -14,6 +14,7 @@ from typing import Any
 
 import comfy.model_patcher
 import torch
+from comfy.patcher_extension import WrappersMP
 from comfy_execution.graph import DynamicPrompt
 
 from ...comfy_internals.host import provenance, speed
@@ -25,6 +26,9 @@ PATCHER_ATTRIBUTES = ("patcher", "control_model_wrapped")  # Of an object that h
 HOLDER = "holder"  # It begins the Path of such an object's own attributes.
 TOKENISER = (HOLDER, "tokenizer")
 OWN_PREFIX = "distorch"  # Of the keys that this pack adds to a model's options and wrappers.
+MEMORY_MARK = "comfy_"  # It is in the name of each attribute that ComfyUI's memory manager adds to a module.
+COMPILE_WRAPPER = ("wrappers", WrappersMP.APPLY_MODEL, speed.COMPILE)
+IGNORED_OPTIONS = ("model_options", "transformer_options", speed.IGNORED)
 # These attributes of a patcher describe where its weights are, or what it has applied to them so far.
 MEMORY_ATTRIBUTES = frozenset(
     "backup backup_buffers cached_hook_patches cached_patcher_init clone_base_uuid current_hooks fast_disk hook_backup "

@@ -1,10 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Follows each model from its loader through all nodes. ComfyUI's cache keeps a changed model for later prompts.
-
-A key cannot cover a model's weights. It names the loader instead, so no node may have changed the model since.
-"""
+"""Follows each model from its loader through all nodes. ComfyUI's cache keeps a changed model for later prompts."""
 
 from __future__ import annotations
 
@@ -14,17 +11,16 @@ import functools
 import logging
 import types
 import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import execution
 import nodes
 import torch
 
-from ...comfy_internals.host import provenance
-from ...prompts import graph, moves, settings
+from ...prompts import moves
 from . import model_state, pack_code
-from .model_state import Path
+from .model_settings import LoadedSettings
 
 log = logging.getLogger("distorch")
 
@@ -39,15 +35,9 @@ Inputs = dict[str, Any]
 class History:
     """What is known about one loaded model, which all clones of its patcher share."""
 
-    origin: str = ""  # The digest of its loader, inputs and files, or "" if the switch cannot replace that loader.
-    loader: list[Any] = dataclasses.field(default_factory=list)  # Its class, its inputs and the stamps of its files.
+    has_known_loader: bool = False  # A split model could replace its loader.
     changed_by: str = ""  # The class of the first node that may have changed it in place.
-    loaded_state: dict[Path, Any] = dataclasses.field(default_factory=dict)  # model_state.identify of its attributes.
     loaded_code: frozenset[int] = frozenset()  # The ids of model_state.list_added_code.
-    # The digests of its LoRA tensors, by id. Only a node that receives the model can write into them.
-    tensor_digests: dict[int, tuple[weakref.ref[torch.Tensor], str]] = dataclasses.field(default_factory=dict)
-    code_watch: provenance.CodeWatch | None = None
-    classes: frozenset[type] = frozenset()  # Of its modules. It is set together with code_watch.
 
 
 def find_class(instance: Any) -> Any:
@@ -74,13 +64,17 @@ class _Watch:
 class Tracker:
     """Keeps the History of each loaded model. Only the thread that executes nodes uses it."""
 
-    def __init__(self, stamp_files: Callable[[graph.Node], Any]) -> None:
-        self._stamp_files = stamp_files
+    def __init__(self) -> None:
+        self._settings: weakref.WeakKeyDictionary[torch.nn.Module, LoadedSettings] = weakref.WeakKeyDictionary()
         self._histories: weakref.WeakKeyDictionary[torch.nn.Module, History] = weakref.WeakKeyDictionary()
         self._names: dict[type, str] = {}
 
     def find_history(self, module: torch.nn.Module) -> History | None:
         return self._histories.get(module)
+
+    def list_changed_settings(self, patcher: Any) -> dict[str, str]:
+        """Returns the settings of a MODEL's modules that differ from those with which a node has first returned it."""
+        return self._find_settings(patcher.model).list_changes(patcher)
 
     def may_have_changed_model(self) -> bool:
         """Returns whether a node may have written into a loaded model. Without any History, nothing is known."""
@@ -112,10 +106,8 @@ class Tracker:
     def following(self, cls: type, inputs: Inputs) -> Iterator[list[Any]]:
         """Surrounds a node. The caller appends the node's outputs to the list."""
         name = self._name_class(cls)
-        loader = None
         watches = []
         with self._distrusting_on_error(name):
-            loader = self._describe_loader(name, inputs) if moves.has_replacement(name) else None
             watches = self._receive(name, cls, inputs)
         outputs: list[Any] = []
         try:
@@ -124,10 +116,8 @@ class Tracker:
             with self._distrusting_on_error(name):
                 for module in [model for watch in watches if watch.has_changed() for model in watch.models]:
                     self._distrust(module, name)
-                if loader is not None and outputs:
-                    self._note_loaded(loader, outputs[0])
-                elif outputs:
-                    self._note_reloaded(outputs[0])
+                if outputs:
+                    self._note_outputs(outputs[0], moves.has_replacement(name))
 
     @contextlib.contextmanager
     def _distrusting_on_error(self, name: str) -> Iterator[None]:
@@ -145,46 +135,29 @@ class Tracker:
             self._names.setdefault(cls, cls.__name__)
         return self._names[cls]
 
-    def _describe_loader(self, name: str, inputs: Inputs) -> list[Any] | None:
-        """Returns None for a loader that gets a list or an object, because its models could not be told apart.
-
-        It reads the files' stamps before the loader runs, so that a file that is replaced meanwhile gives a miss.
-        """
-        lists = {key: listed for key, listed in inputs.items() if not settings.places_memory(key)}
-        if any(len(listed) != 1 or type(listed[0]) not in model_state.SCALARS for listed in lists.values()):
-            return None
-        constants = {key: listed[0] for key, listed in lists.items()}
-        return [name, constants, self._stamp_files({"inputs": constants})]
-
-    def _note_loaded(self, loader: list[Any], outputs: list[list[Any]]) -> None:
-        for socket, values in enumerate(outputs):
-            for model in values:
-                patcher = model_state.find_patcher(model)
-                if patcher is None or patcher.model in self._histories:
-                    continue
-                state = model_state.read_state(model)
-                self._histories[patcher.model] = History(
-                    origin=graph.digest([*loader, socket]),
-                    loader=loader,
-                    loaded_state={path: model_state.identify(value) for path, value in state.items()},
-                    loaded_code=frozenset(map(id, model_state.list_added_code(patcher.model))),
-                )
-
-    def _note_reloaded(self, outputs: list[list[Any]]) -> None:
-        """A node that compiles a model first has ComfyUI repeat its loader without dynamic VRAM."""
-        for patcher in (value for values in outputs for value in values if model_state.is_patcher(value)):
-            source = patcher if patcher.model not in self._histories else None
-            while source is not None and source.model is patcher.model:
-                source = vars(source).get("parent")
-            history = self._histories.get(source.model) if source is not None else None
-            if history is None or not history.origin or not _is_dynamic(source) or _is_dynamic(patcher):
+    def _note_outputs(self, outputs: list[list[Any]], is_known_loader: bool) -> None:
+        for model in (value for values in outputs for value in values):
+            patcher = model_state.find_patcher(model) if is_known_loader or model_state.is_patcher(model) else None
+            if patcher is model and patcher is not None:
+                self._find_settings(patcher.model)
+            if patcher is None or patcher.model in self._histories:
                 continue
-            _, constants, stamps = history.loader
-            if self._stamp_files({"inputs": constants}) == stamps:
+            if history := History(has_known_loader=True) if is_known_loader else self._find_reloaded(patcher):
                 loaded_code = frozenset(map(id, model_state.list_added_code(patcher.model)))
-                self._histories[patcher.model] = History(
-                    history.origin, history.loader, history.changed_by, history.loaded_state, loaded_code
-                )
+                self._histories[patcher.model] = dataclasses.replace(history, loaded_code=loaded_code)
+
+    def _find_reloaded(self, patcher: Any) -> History | None:
+        """A node that compiles a model first has ComfyUI repeat its loader without dynamic VRAM."""
+        source = patcher
+        while source is not None and source.model is patcher.model:
+            source = vars(source).get("parent")
+        is_reloaded = source is not None and _is_dynamic(source) and not _is_dynamic(patcher)
+        return self._histories.get(source.model) if is_reloaded else None
+
+    def _find_settings(self, model: torch.nn.Module) -> LoadedSettings:
+        if model not in self._settings:
+            self._settings[model] = LoadedSettings(model)
+        return self._settings[model]
 
     def _receive(self, name: str, cls: Any, inputs: Inputs) -> list[_Watch]:
         """Watches each model that a node may patch, because not all nodes use a clone."""
@@ -224,14 +197,11 @@ class Tracker:
                 patches = model_state.list_reachable([patcher.patches])
                 sampled += model_state.choose_sampled(each for each in patches if isinstance(each, torch.Tensor))
                 parts += _list_tokenisers(value)
-        for model in trusted:
-            self._histories[model].tensor_digests.clear()
         return [_Watch(trusted, parts, sampled)]
 
     def _distrust(self, module: torch.nn.Module, name: str) -> None:
         history = self._histories.setdefault(module, History())
         history.changed_by = history.changed_by or name
-        history.tensor_digests.clear()
 
 
 def _list_tokenisers(holder: Any) -> list[Any]:

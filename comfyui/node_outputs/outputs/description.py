@@ -22,8 +22,8 @@ from comfy_execution.graph import DynamicPrompt
 
 from ...comfy_internals.host import provenance
 from ..calls import model_state, pack_code
-from ..calls.description import COMPILE_WRAPPER, IGNORED_OPTIONS, MEMORY_MARK
 from ..calls.digests import digest_tensor
+from ..calls.model_state import COMPILE_WRAPPER, IGNORED_OPTIONS, MEMORY_MARK
 from .lineage import Digest, Key, Lineage, Sample, find_difference
 
 MAX_ITEMS = 500_000

@@ -13,8 +13,8 @@ from typing import Any, NamedTuple, TypedDict
 
 import torch
 
-from ..calls.description import NoKey
 from ..calls.digests import digest_tensor
+from ..calls.keys import NoKey
 from ..calls.results import MAX_ROUNDING
 
 # These are relative to the largest value of a tensor's sample.

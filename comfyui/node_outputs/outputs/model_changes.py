@@ -16,7 +16,7 @@ import torch
 
 from ...comfy_internals.host import provenance
 from ..calls import model_state, pack_code
-from ..calls.description import MEMORY_MARK
+from ..calls.model_state import MEMORY_MARK
 
 HELPERS = ("latent_format", "model_config")  # These objects of a model are no modules, but clones share them too.
 

@@ -39,7 +39,7 @@ def explain_missing_job(state: State, item: Queued) -> str:
         return Reason.WERE_BUSY()
     if state.latest is None:
         return Reason.FIRST_PROMPT()
-    return find_idle_reason(state, state.latest.plan)  # The tab had this during the previous prompt.
+    return find_idle_reason(state, state.latest.plan, [item])  # The tab had this during the previous prompt.
 
 
 def explain_result(running: Running, end: PromptEnded) -> tuple[str, str]:
@@ -71,7 +71,7 @@ def explain_result(running: Running, end: PromptEnded) -> tuple[str, str]:
     if route.team is not None:
         gpu = join_gpus(route.team.list_gpus())
         cause = Reason.MUST_LOAD(place=gpu) if running.has_divided_steps else Reason.NO_DIVISION()
-        return records.COMFYUI, Reason.PARTNER_LEFT(gpu=gpu, cause=cause)
+        return records.COMFYUI, Reason.PARTNER_LEFT(gpu=gpu, cause=running.whole_reason or cause)
     return records.COMFYUI, running.local_reason
 
 
@@ -92,8 +92,9 @@ def _explain_choice(state: State, plan: Plan) -> str:
     return str(plan.split) if state.lacks_taker(plan) else filters.check_workers(state, plan) or ""
 
 
-def find_idle_reason(state: State, plan: Plan) -> str:
-    """Returns a clause about why the other GPUs get no job with this plan."""
+def find_idle_reason(state: State, plan: Plan, window: Sequence[Queued] | None = None) -> str:
+    """Returns a clause about why the other GPUs get no job while a plan runs. window replaces State.window."""
+    window = state.window if window is None else window
     others = state.household.others
     absent = next((gpu for gpu in state.household.gpus if gpu.absence), None)
     checks = (  # The first one that applies counts.
@@ -102,12 +103,12 @@ def find_idle_reason(state: State, plan: Plan) -> str:
         state.switch.has_returned(plan) and Reason.WAS_SLOWER(),
         _find_blocking_failure(state, plan),
         state.is_paused(plan) and Reason.MISPREDICTED(),
-        not state.window and Reason.NEXT_HAS_NO_JOB(),
-        all(item.plan.sampler_digests <= plan.sampler_digests for item in state.window) and Reason.SAME_SAMPLERS(),
+        not window and Reason.NEXT_HAS_NO_JOB(),
+        all(item.plan.sampler_digests <= plan.sampler_digests for item in window) and Reason.SAME_SAMPLERS(),
         not others and absent and Reason.LEFT_OUT(gpu=absent.name, absence=absent.absence),
         not others and Reason.NO_SECOND_GPU(),
         not state.pool.ready_count and (state.shortage or Reason.CHILD_STARTS()),
-        not any(map(state.has_inputs, state.window)) and Reason.TEXTS_PENDING(),
+        not any(map(state.has_inputs, window)) and Reason.TEXTS_PENDING(),
         not state.forecast.seconds(plan, HERE) and Reason.BEING_TIMED(),
         state.has_slow_adoption(plan) and Reason.SLOW_ADOPTION(),
     )

@@ -150,15 +150,22 @@ def _check_failures(state: State, plan: Plan, gpu: str) -> Clause | None:
 
 
 def check_partner(state: State, plan: Plan, gpu: str) -> Clause | None:
-    """Filters the GPUs that could share ComfyUI's steps. Only the key of a whole sampling proves equal models."""
+    """Filters the GPUs that could share ComfyUI's steps. One sampler whose models they can build suffices."""
     if rejection := check_gpu(state, plan, gpu):
         return rejection
     for name, pcs in plan.remote_files.items():
         return Reason.REMOTE_FILE(name=name, pcs=" and ".join(pcs))
-    if gpu in state.proofs.versions:  # That key covers ComfyUI's version.
+    if gpu in state.proofs.versions:  # A proof covers only whole jobs.
         return Reason.OTHER_VERSION()
-    job = state.find_job(plan, gpu, shares_steps=True)
-    return Reason.NEEDS_NODE_OUTPUTS() if job is None or job.has_unknown_work else None
+    rejections = [check_sampler(state, plan, gpu, node) for node in plan.loaders]
+    return None if None in rejections else next(iter(rejections), Reason.NO_LOADER())
+
+
+def check_sampler(state: State, plan: Plan, gpu: str, sampler: str) -> Clause | None:
+    """Filters a partner that cannot build the models of one sampler."""
+    job = plan.read_job(state.choose_worker(plan, gpu, shares_steps=True), gpu)
+    refusal = job.unshareable.get(sampler) if isinstance(job, JobPlan) else job
+    return Reason.REFUSED(refusal=refusal) if refusal else None
 
 
 def check_team(state: State, plan: Plan, team: Team) -> str:
@@ -178,13 +185,25 @@ def check_new_partner(state: State, plan: Plan, gpu: str, option: Option) -> Cla
         return rejection
     if option.engine is not Engine.COMFYUI:
         return Reason.EXCEEDS_RAM()
-    if option.timing is None or option.timing.copy_seconds:
-        return Reason.MUST_COPY(place=gpu) if option.timing else Reason.NO_ESTIMATES()
+    listed = state.household.find(gpu)
+    is_like_own = listed is not None and listed.equals_own and not listed.accepts_guests
+    if option.timing is None and not is_like_own:  # An equal GPU in this PC has ComfyUI's files and speed.
+        return Reason.NO_ESTIMATES()
+    if option.timing is not None and option.timing.copy_seconds:
+        return Reason.MUST_COPY(place=gpu)
     if failure := state.backoffs.explain(backoffs.identify_partner(plan, gpu)):
         return Reason.FAILED_ROUTE(place=gpu, failure=failure)
     if state.is_paused(plan):
         return Reason.MISPREDICTED()
     return Reason.WAS_SLOWER() if state.switch.has_returned(plan) else None
+
+
+def explain_no_partner(state: State, plan: Plan) -> str:
+    """Returns a clause on the node that keeps all other GPUs from sharing a plan's steps, or ""."""
+    rejections = {gpu: check_partner(state, plan, gpu) for gpu in state.household.others}
+    of_nodes = ((gpu, each) for gpu, each in rejections.items() if each and each.reason is Reason.REFUSED)
+    clauses = (Reason.NO_PARTNER(gpu=gpu, cause=cause) for gpu, cause in of_nodes)
+    return "" if None in rejections.values() else next(clauses, "")
 
 
 def check_owner(state: State, plan: Plan, gpu: str) -> Clause | None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import dataclasses
 
 from ...prompts import graph
-from ...prompts.plan import INPUT_NODE, NO_JOB, Cut, JobPlan, Plan, make_stand_in
+from ...prompts.plan import INPUT_NODE, NO_JOB, PARTNER_NODE, Cut, JobPlan, Plan, make_stand_in
 from ...sentences import join_gpus
 from .. import events
 from ..actions import Choice, Decision
@@ -70,7 +70,7 @@ def decide_wait(state: State, running: Running, event: events.RowsMissing) -> No
 
 def _is_required(running: Running, node: str, team: Team) -> bool:
     """Returns whether a picked image would differ without its team."""
-    return node in running.wanted and (team.divides_tokens or not team.partners[0].is_equal)
+    return node in running.wanted and team.decides_result
 
 
 def _should_await_greeting(state: State, running: Running, sampler: SharedSampler, partner: Partner) -> bool:
@@ -82,7 +82,7 @@ def _should_await_greeting(state: State, running: Running, sampler: SharedSample
     plan = running.item.plan
     route = running.route
     team = sampler.team
-    if _is_required(running, sampler.node, team) or not team.divides_tokens and not partner.is_equal:
+    if _is_required(running, sampler.node, team) or team.decides_result and not team.divides_tokens:
         return True
     if not route.shared_seconds or HERE not in route.times:
         return False
@@ -108,11 +108,13 @@ def end(state: State, running: Running, event: events.SharingEnded) -> None:
         has_helped = job.pace.done > 1 or team.divides_tokens and gpu in running.list_members()  # One is its greeting.
         if has_helped and not event.obstacle:
             checks.accept_as_proof(state, job)
-            running.helping_partners.add(gpu)
+            running.helping_partners.update([gpu] if event.is_divided else [])
         if team.divides_tokens and not event.obstacle:  # A whole prompt would fill the RAM, and delay the next Run.
             state.switch.note_idle_warm_up(job.plan, gpu)
     if event.obstacle and not running.partner_obstacle:
         _drop_out(state, running, team, event.culprit, event.obstacle)
+    if event.whole is not None and not running.partner_obstacle:
+        _note_whole(state, running, team, event.whole)
     if event.obstacle and team.divides_tokens and running.list_members() <= {HERE}:
         running.has_divided_steps = False  # All steps are whole, so they time ComfyUI.
     running.chosen_gpu = ""
@@ -120,6 +122,26 @@ def end(state: State, running: Running, event: events.SharingEnded) -> None:
     for gpu in suspects if event.is_stale else ():
         if gpu in ended:
             jobs.restart_child(state, ended[gpu], f"it is outdated: {event.obstacle}")
+
+
+def _note_whole(state: State, running: Running, team: Team, whole: events.Whole) -> None:
+    """A lasting reason goes before a temporary one, because the user can act on it."""
+    running.may_share_later |= whole.is_temporary
+    if running.whole_reason and whole.is_temporary:
+        return
+    running.whole_reason = whole.reason
+    wording = Reason.SOME_STEPS_WHOLE if running.helping_partners else Reason.PARTNER_LEFT
+    state.notes.report(wording(gpu=join_gpus(team.list_gpus()), cause=whole.reason))
+
+
+def count_unshared_prompt(state: State, running: Running) -> bool:
+    """Starts a backoff if a prompt's team has had no part in any sampling, so that the next Run announces none."""
+    team = running.route.team
+    has_no_part = not running.helping_partners and (bool(running.whole_reason) or not running.has_divided_steps)
+    if team is None or running.taken_job is not None or running.may_share_later or not has_no_part:
+        return False
+    count_failure(state, running.item.plan, team, None, running.whole_reason or Reason.NO_DIVISION())
+    return True
 
 
 def drop_jobs(state: State, running: Running, reason: str) -> None:
@@ -136,7 +158,8 @@ def _drop_out(state: State, running: Running, team: Team, culprit: Partner | Non
     running.route = dataclasses.replace(running.route, team=None)
     running.local_reason = Reason.PARTNER_LEFT(gpu=join_gpus(team.list_gpus()), cause=obstacle)
     drop_jobs(state, running, obstacle)
-    count_failure(state, running.item.plan, team, culprit, obstacle)
+    if culprit is not None or not running.helping_partners:  # A small face must not cost the first sampler its team.
+        count_failure(state, running.item.plan, team, culprit, obstacle)
     state.notes.report(running.local_reason)
     state.outbox.tick_soon()
 
@@ -163,8 +186,9 @@ def _find_obstacle(state: State, running: Running, event: events.RowsMissing, pa
         return state.shortage
     if gpu != event.partner.gpu:
         return ""
-    awaits_comfyui = job is not None and job.pace.done > 0 and event.saved_seconds is None
-    if not awaits_comfyui and stalls.should_stop_waiting(state, running, gpu, job):
+    began = running.shared_sampler.began if running.shared_sampler else running.began
+    has_greeted = job is not None and job.pace.done > 0 and job.pace.last_step >= began
+    if not (has_greeted and event.saved_seconds is None) and stalls.should_stop_waiting(state, running, gpu, job):
         return stalls.describe(gpu)
     return "" if _is_worth_waiting(running, event) else Reason.ROWS_TOO_LATE(gpu=gpu)
 
@@ -179,7 +203,7 @@ def _is_worth_waiting(running: Running, event: events.RowsMissing) -> bool:
 def _start_job(state: State, running: Running, sampler: SharedSampler, partner: Partner) -> None:
     """A partner may cost a queued prompt its job, or the agent its GPU, only if the result depends on that partner."""
     gpu = partner.gpu
-    is_replaceable = partner.is_equal and not sampler.team.divides_tokens
+    is_replaceable = not sampler.team.decides_result
     child = state.pool.find_own(gpu) if gpu in state.pool.direct_gpus else None
     if child is None:
         if not is_replaceable and gpu not in running.list_awaited_gpus():
@@ -190,7 +214,7 @@ def _start_job(state: State, running: Running, sampler: SharedSampler, partner: 
     elif child.is_idle:
         planned = state.find_job(running.item.plan, gpu, shares_steps=True) or NO_JOB
         held = list_held(running.item.plan, planned, state.held)
-        cut = _cut(running.item.plan, planned, sampler.node, held) if planned.runs(sampler.node) else None
+        cut = _cut(running.item.plan, planned, sampler.node, held) if planned.child_prompt else None
         if cut is None or cut.missing:
             _drop_out(state, running, sampler.team, partner, Reason.NEEDS_LOCAL_DATA())
             return
@@ -205,17 +229,22 @@ def _start_job(state: State, running: Running, sampler: SharedSampler, partner: 
             jobs.drop(state, busy, "the running prompt needs its GPU")
 
 
-def _cut(plan: Plan, job: JobPlan, sampler: str, held: set[str]) -> Cut:
-    """Returns the job that builds one sampler's model, and gets all data from ComfyUI.
+def _cut(plan: Plan, job: JobPlan, sampler: str, held: set[str]) -> Cut | None:
+    """Returns the job that builds one sampler's models, or None. ComfyUI sends each sampling to its PARTNER_NODE.
 
     The other loaders and patches do not run. They stay in the child's cache, so that a later sampler's LoRA is neither
     read nor merged again.
     """
+    if sampler in job.unshareable:
+        return None
     held = held - {sampler}
-    roots = [*job.users_loaders, *_list_patches(plan, job), sampler]
-    order = graph.ancestors(job.child_prompt, roots, held.__contains__)
-    prompt = {node: make_stand_in(INPUT_NODE) if node in held else job.child_prompt[node] for node in order}
-    missing = [node for node in order if node in job.inputs and node not in held]
+    links = {str(number): list(link) for number, link in enumerate(plan.model_links[sampler])}
+    nodes = {**job.child_prompt, sampler: make_stand_in(PARTNER_NODE, **links)}
+    needed = graph.ancestors(nodes, [sampler], held.__contains__)
+    kept = (node for node in (*job.users_loaders, *_list_patches(plan, job)) if node not in plan.sampled)
+    order = graph.ancestors(nodes, [*kept, sampler], held.__contains__)
+    prompt = {node: make_stand_in(INPUT_NODE) if node in held else nodes[node] for node in order}
+    missing = [node for node in needed if node in job.inputs and node not in held]
     return Cut(prompt, [sampler], [node for node in order if node in held], missing)
 
 

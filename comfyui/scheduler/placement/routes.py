@@ -90,6 +90,7 @@ class Sampler(NamedTuple):
     is_new: bool = True
     team: Team | None = None  # It has shared the earlier sampling's steps.
     needs_team: bool = False  # That team can compute, and ComfyUI's cache lacks the result.
+    refused_gpus: frozenset[str] = frozenset()  # They cannot build its models.
 
 
 @dataclasses.dataclass(frozen=True)
@@ -110,6 +111,7 @@ class Situation:
     prepared_gpu: str = ""  # It has sampled the prompt before Run.
     sharing: Sharing | None = None
     sharing_setback: str = ""  # A clause on why a backoff prevents shared steps.
+    sharing_obstacle: str = ""  # A clause on the node that does.
     current: str = HERE  # The place of the workflow's previous single prompt.
     waiting: int = 0  # The number of prompts behind it.
     has_waited: bool = False  # It was queued while the previous prompt ran.
@@ -180,7 +182,8 @@ def _divide_steps(situation: Situation, route: Route) -> Route:
     divisions = []
     computing = []
     for sampler in situation.samplers:
-        if team := route.team if sampler.is_new else sampler.team:
+        team = route.team if sampler.is_new else sampler.team
+        if team and not (sampler.is_new and sampler.refused_gpus.intersection(team.list_gpus())):
             divisions.append((sampler.node, team))
             computing += [team] if sampler.is_new or sampler.needs_team else []
     team = next(iter(computing), None)
@@ -349,10 +352,10 @@ def _explain_staying(situation: Situation) -> str:
     place = min(fitting, key=lambda each: _seconds(situation, each))
     option = others[place]
     if option.timing is None or situation.options[HERE].timing is None:
-        return option.doubt or Reason.NO_ESTIMATES()
+        return situation.sharing_obstacle or option.doubt or Reason.NO_ESTIMATES()
     local_seconds = _seconds(situation, HERE)
     if MIN_SPEEDUP * option.timing.seconds > local_seconds:
-        return Reason.NO_GAIN()
+        return situation.sharing_obstacle or Reason.NO_GAIN()
     if local_seconds - option.timing.seconds < MIN_SAVED_SECONDS:
         return Reason.SMALL_GAIN(place=place)
     if option.doubt:

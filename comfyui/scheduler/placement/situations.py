@@ -70,6 +70,7 @@ def describe(state: State, item: Queued, waiting: int = 0, is_at_turn: bool = Fa
     exceeds_ram = estimates.exceeds_ram and not state.forecast.has_run_at(plan, HERE)
     allows_single_images = state.settings.shares_images is not False
     may_share = allows_single_images and not need and not waiting and not has_waited
+    has_parts = plan.has_tokens or route_times.count_forwards(state, plan) > 1
     return Situation(
         options=by_place,
         pin=pin,
@@ -86,6 +87,7 @@ def describe(state: State, item: Queued, waiting: int = 0, is_at_turn: bool = Fa
         prepared_gpu=_find_prepared_gpu(state, plan, pin),
         sharing=teams.find_sharing(state, plan, by_place) if may_share else None,
         sharing_setback=teams.explain_backoff(state, plan) if may_share else "",
+        sharing_obstacle=filters.explain_no_partner(state, plan) if may_share and has_parts else "",
         current=pins.find_place(state.household, state.origins.find_current(plan)) or HERE,
         waiting=waiting,
         has_waited=has_waited,
@@ -99,7 +101,8 @@ def _list_samplers(state: State, item: Queued) -> tuple[Sampler, ...]:
     for node in item.plan.loaders:
         team = origins.read_team(state.household, known[node]) if node in known else None
         can_compute = team is not None and not filters.check_team(state, item.plan, team)
-        samplers.append(Sampler(node, node not in known, team, can_compute and node in uncached))
+        refused = frozenset(gpu for gpu in state.household.others if filters.check_sampler(state, item.plan, gpu, node))
+        samplers.append(Sampler(node, node not in known, team, can_compute and node in uncached, refused))
     return tuple(samplers)
 
 

@@ -35,7 +35,8 @@ def note_sampling(state: State, running: Running, event: events.SamplingEnded) -
     origin = origins.make_origin(state.household, event.place, event.engine)._replace(shares=event.shares)
     if (team := event.team) is not None:
         origin = origins.make_shared_origin(team)
-        if event.has_replaced_partner and team.decides_result and not running.route.warning:
+        may_differ = event.has_whole_steps or event.has_replaced_partner and team.decides_result
+        if may_differ and not running.route.warning:
             warning = Reason.MAY_NOT_REPEAT(gpu=join_gpus(team.list_gpus()))
             running.route = dataclasses.replace(running.route, warning=warning)
     running.origins[event.node] = origin
@@ -73,11 +74,11 @@ def learn(state: State, running: Running, event: events.PromptEnded) -> None:
         state.routing.loaded.pop(route.place, None)
     if not event.is_success or event.fallback_reason or running.origins.keys() != plan.loaders.keys():
         return
+    is_unshared = partners.count_unshared_prompt(state, running)
     if running.has_divided_steps:
-        _judge_team(state, running, event)
+        if not is_unshared:
+            _judge_team(state, running, event)
         return
-    if route.team is not None and running.taken_job is None:
-        partners.count_failure(state, plan, route.team, None, Reason.NO_DIVISION())
     if running.taken_job is not None and running.taken_job.gpu != route.place:
         return  # It was sampled ahead.
     # A queue's prompts compete with the jobs for the CPU, and a job's prompt may have begun early.

@@ -85,7 +85,7 @@ class TwoPCs(unittest.TestCase):
     def test_a_partners_rows_need_equal_files(self):
         self.enterContext(mock.patch.object(labels, "list_installed_packs", return_value=[str(self.here)]))
         tracer = mock.Mock(variables=usage.OwnVariables(), code=mock.Mock(describe=dict))
-        link = partner_link.PartnerLink(mock.Mock(), tracer, mock.Mock(), mock.Mock())
+        link = partner_link.PartnerLink(mock.Mock(), tracer, "sampler", mock.Mock(), mock.Mock())
         self.write("a.pth", b"1", b"1")
         self.compare("a.pth")
         x = torch.ones(1)

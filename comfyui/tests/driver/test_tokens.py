@@ -61,3 +61,14 @@ class Guess(unittest.TestCase):
         self.file.write_bytes(pack_safetensors(TRANSFORMER))
         for side, length, expected in ((512, 1, True), (496, 1, False), (256, 9, False), (256, 13, True)):
             self.assertEqual(self.guess(width=side, height=side, length=length), expected, (side, length))
+
+    def test_one_sampler_with_enough_tokens_suffices(self):
+        self.file.write_bytes(pack_safetensors(TRANSFORMER))
+        prompt = prompts.unchanged(
+            model=prompts.node("UNETLoader", unet_name=self.file.name, weight_dtype="default"),
+            small=prompts.node("VAEEncode", width=256, height=256, length=1),
+            first=prompts.sampler(latent_image=["small", 0]),
+            large=prompts.node("VAEEncode", samples=["first", 0], width=512, height=512),
+            sampler=prompts.sampler(latent_image=["large", 0]),
+        )
+        self.assertTrue(tokens.has_tokens(prompts.plan_of(prompt)))

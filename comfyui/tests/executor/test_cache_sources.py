@@ -75,7 +75,7 @@ class SharedSteps(unittest.TestCase):
         dispatcher.query.return_value = False, False  # No check needs this prompt.
         running = RunningPrompt(mock.Mock(plan=Plan()), mock.Mock())
         team = mock.Mock(partners=[mock.Mock(gpu="attic")])
-        way = SharedForward(dispatcher, running, {"sampler": mock.Mock(team=team)})
+        way = SharedForward(dispatcher, running, {"sampler": mock.Mock(team=team)}, {}.get)
         way.begin()
         outputs = mock.Mock(cache=dict.fromkeys(["text", "sampler"]), subcaches={})
         outputs.cache_key_set.get_data_key = str

@@ -26,6 +26,9 @@ CLASSES = {
     "ShowingFilter": NodeClass(("IMAGE",), is_output=True),
     "Writer": NodeClass(("STRING",)),
     "WildcardEncode": NodeClass(("MODEL", "CONDITIONING")),
+    "CFGGuider": pure("GUIDER"),
+    "PipeLoader": NodeClass(("PIPE", "MODEL", "VAE")),
+    "PipeSampler": NodeClass(("PIPE", "IMAGE"), is_output=True),
     "Solver": NodeClass(("SAMPLER",)),
     "WrapperLoader": NodeClass(("WRAPPERMODEL",)),
     "WrapperObject": NodeClass(("WRAPPERVALUE",)),
@@ -93,6 +96,36 @@ class Loops(unittest.TestCase):
         plan = self.plan_loop(["sampler", 0])
         self.assertEqual(set(plan.find_job().targets), {"text", "sampler"})
         self.assertIn("begins a loop", str(plan.split))
+
+
+class SharedSteps(unittest.TestCase):
+    def test_a_partner_builds_the_models_and_controlnets_behind_a_guider(self):
+        net = node("ControlNetLoader", control_net_name="edges.safetensors")
+        applied = node("ControlNetApply", conditioning=["text", 0], control_net=["net", 0], image=IMAGE)
+        guider = node("CFGGuider", model=MODEL, positive=["applied", 0], negative=["text", 0])
+        custom = node("KSampler", guider=["guider", 0], seed=1)
+        plan = plan_all(net=net, applied=applied, guider=guider, sampler=custom)
+        self.assertEqual(plan.model_links, {"sampler": (("applied", 0), ("model", 0))})
+        self.assertEqual(plan.find_job().unshareable, {})
+
+    def test_a_loaders_pipe_holds_its_model_and_a_samplers_pipe_needs_that_sampler(self):
+        plan = plan_all(
+            model=node("PipeLoader", ckpt_name="large.safetensors"),
+            first=node("PipeSampler", pipe=MODEL),
+            **ending_with("PipeSampler", 1, pipe=["first", 0]),
+        )
+        self.assertEqual(plan.loaders, {"first": {"model"}, "last": {"model"}})
+        refusal = Refusal(Obstacle.MODEL_FROM_SAMPLER, "node last (PipeSampler)", "node first (PipeSampler)")
+        self.assertEqual(plan.find_job().unshareable, {"last": refusal})
+
+    def test_a_hint_may_come_from_an_earlier_sampler(self):
+        net = node("ControlNetLoader", control_net_name="edges.safetensors")
+        applied = node("ControlNetApply", conditioning=["text", 0], control_net=["net", 0], image=DECODED)
+        changes = ending_with("OtherDetailer", model=MODEL, positive=["applied", 0], image=DECODED)
+        self.assertEqual(plan_job(net=net, applied=applied, **changes).unshareable, {})
+
+    def test_a_wrappers_sampler_is_named(self):
+        self.assertIs(plan_job(**with_wrapper()).unshareable["sampler"].obstacle, Obstacle.OWN_SAMPLING)
 
 
 class Samplers(unittest.TestCase):

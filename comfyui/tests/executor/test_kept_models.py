@@ -28,9 +28,9 @@ class AlternatingModels(Script):
     def setUp(self):
         super().setUp()
         self.checks = mock.Mock(note_workflow=lambda *_: False)
-        self.tracker = Tracker(None)
+        self.tracker = Tracker()
         self.module = torch.nn.Identity()
-        self.tracker._histories[self.module] = History("loader")
+        self.tracker._histories[self.module] = History()
 
     def decide(self, event, seconds):
         return types.SimpleNamespace(choice=mock.Mock(), job=None, reason="")

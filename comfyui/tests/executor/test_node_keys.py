@@ -19,7 +19,7 @@ import torch
 from comfy_execution import caching
 
 from comfyui.node_outputs.calls import keys, tracking
-from comfyui.node_outputs.calls.description import NoKey
+from comfyui.node_outputs.calls.keys import NoKey
 from comfyui.node_outputs.outputs import absent, description, lineage, model_changes, results, tracer
 from executor.test_call_keys import move_to
 
@@ -60,7 +60,7 @@ class Traced(unittest.TestCase):
     def setUp(self):
         self.stamps = []
         self.node = {}  # The running one, as it is in the prompt.
-        call_keys = keys.Keys(tracking.Tracker(None))
+        call_keys = keys.Keys(tracking.Tracker())
         self.tracer = tracer.Tracer(lambda node: list(self.stamps), lambda: {"": self.node}, call_keys)
         self.enterContext(mock.patch.object(execution, "get_output_data", call_node))
         self.enterContext(mock.patch.object(model_changes, "is_watched", lambda patcher: True))

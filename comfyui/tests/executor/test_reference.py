@@ -38,13 +38,14 @@ class Kept(unittest.TestCase):
 
     def share_first_step(self, own, other, is_sent=True):
         """Returns the number of images that are kept for each condition."""
-        sampling = SharedRows(self.dispatcher, None, None, "sampler", mock.Mock())
-        sampling._links = [mock.Mock(partner=mock.Mock(gpu="attic"))]
+        sampling = SharedRows(
+            mock.Mock(links=[mock.Mock(partner=mock.Mock(gpu="attic"))], has_left=False, saved_seconds=0)
+        )
         sampling._outcome = mock.Mock()
         with mock.patch.multiple(sampling, _send=lambda _: is_sent, _receive=lambda *_: [X]):
             sampling._compute_parts(Step(lambda *_: [X, X], None, [1, 1], X, X, {}, ["a", "b"]), own, other)
         steps = {"forward": {"x": X, "sigma": torch.ones(2), "denoised": [X, X]}}
-        way = SharedForward(self.dispatcher, self.running, {"sampler": sampling})
+        way = SharedForward(self.dispatcher, self.running, {"sampler": mock.Mock(first=sampling)}, {}.get)
         way._reference = ReferenceRecorder(self.dispatcher, self.running, is_complete=False)
         way._reference._samplings["sampler"] = OwnResult([], steps)
         way.finish(set(), {}.get)

@@ -7,11 +7,12 @@ import types
 import unittest
 from unittest import mock
 
+import nodes
 import torch
 
+from comfyui.executor import shared_steps
 from comfyui.executor.shared_rows import Part, SharedRows, divide_step
-from comfyui.scheduler.placement.division import Partner, Team
-from comfyui.shared_forward import steps
+from comfyui.shared_forward import patches, row_proofs
 
 ALL = slice(None)
 
@@ -34,11 +35,8 @@ def make_condition(rows=1, **fields):
     return [{"model_conds": {"c_crossattn": CONDRegular(torch.zeros(rows, 3))}, **fields}]
 
 
-def make_guider(options=(), conditions=(), model=None, **attributes):
-    patcher = types.SimpleNamespace(
-        model_options={"transformer_options": {}, **dict(options)}, model=model, **attributes
-    )
-    return types.SimpleNamespace(model_patcher=patcher, original_conds={"positive": [dict(conditions)]})
+def list_suspects(options=(), **attributes):
+    return patches.list_suspects(types.SimpleNamespace(**attributes), {"transformer_options": {}, **dict(options)})
 
 
 def make_function(file):
@@ -91,13 +89,14 @@ class Division(unittest.TestCase):
 class Calls(unittest.TestCase):
     """The partner has only the model, the conditions and the options with which the sampling has begun."""
 
-    def is_shared(self, **changes):
+    def is_shared(self, change=lambda conds: None, **changes):
         conds = {"positive": make_condition(), "negative": make_condition()}
         options = {"transformer_options": {}}
-        team = Team((Partner("attic", "attic", 50, is_equal=True),))
-        sampling = SharedRows(mock.Mock(), None, None, "sampler", team)
+        sampling = SharedRows(mock.Mock())
         sampling._guider = guider = types.SimpleNamespace(conds=conds, inner_model=object())
-        sampling._options = steps.identify_options(options)
+        sampling._options = patches.identify_options(options)
+        sampling._conditions = shared_steps._identify_conditions(conds)
+        change(conds)
         call = {
             "model": guider.inner_model,
             "conds": list(conds.values()),
@@ -120,41 +119,52 @@ class Calls(unittest.TestCase):
         for name, value in changes.items():
             self.assertFalse(self.is_shared(**{name: value}), name)
 
+    def test_a_condition_that_a_guidance_function_has_changed_stays_in_comfyui(self):
+        def replace_text(conds):
+            conds["positive"][0]["model_conds"]["c_crossattn"].cond = torch.ones(1, 3)
+
+        self.assertFalse(self.is_shared(replace_text))
+        self.assertFalse(self.is_shared(lambda conds: conds["negative"][0].update(strength=0.5)))
+
 
 class Patches(unittest.TestCase):
-    def test_code_inside_the_model_call_is_named(self):
+    def test_code_inside_the_model_call_is_named_and_only_some_of_it_can_be_compared(self):
         patch = make_function("/ComfyUI/comfy_extras/nodes_sag.py")
         sag = "a patch from ComfyUI's nodes_sag.py"
         of_pack = make_function("C:\\ComfyUI\\custom_nodes\\TeaCache\\source\\nodes.py")
-        for guider, name in (
-            (
-                make_guider({"transformer_options": {"threshold": 0.4}, "model_function_wrapper": of_pack}),
-                "from TeaCache",
-            ),
-            (make_guider({"context_handler": object()}), "the model's context_handler"),
-            (make_guider({"sampler_calc_cond_batch_function": patch}), sag),
-            (make_guider({"transformer_options": {"patches_replace": {"attn1": {0: patch}}}}), sag),
-            (make_guider({"transformer_options": {"patches": {"output_block_patch": [patch]}}}), sag),
-            (make_guider(wrappers={"diffusion_model": {"easycache": [patch]}}), sag),
-            (make_guider(injections={"motion": [object()]}), "injections motion"),
-            (make_guider(object_patches={"diffusion_model.forward": patch}), sag),
-            (make_guider(model=type("Hunyuan3Dv2_1", (), {})()), "Hunyuan3Dv2_1"),
-            (make_guider(conditions={"hooks": patch}), "hooks"),
+        options = {"transformer_options": {"threshold": 0.4}, "model_function_wrapper": of_pack}
+        for found, name, is_comparable in (
+            (list_suspects(options), "from TeaCache", True),
+            (list_suspects({"sampler_post_cfg_function": [of_pack]}), "from TeaCache", True),
+            (list_suspects({"transformer_options": {"patches_replace": {"attn1": {0: patch}}}}), sag, True),
+            (list_suspects({"transformer_options": {"patches": {"output_block_patch": [patch]}}}), sag, True),
+            (list_suspects(wrappers={"diffusion_model": {"easycache": [patch]}}), sag, True),
+            (list_suspects(object_patches={"diffusion_model.forward": patch}), sag, True),
+            (list_suspects({"context_handler": object()}), "the model's context_handler", False),
+            (list_suspects({"sampler_calc_cond_batch_function": patch}), sag, False),
+            (list_suspects(wrappers={"outer_sample": {"easycache": [patch]}}), sag, False),
+            (list_suspects({"transformer_options": {"wrappers": {"calc_cond_batch": {"a": [patch]}}}}), sag, False),
+            (list_suspects(wrappers={"apply_model": {"torch.compile": [patch]}}), sag, False),
+            (list_suspects(injections={"motion": [object()]}), "injections motion", False),
         ):
-            self.assertIn(name, steps.find_obstacle(guider))
+            self.assertIn(name, patches.describe(found))
+            self.assertEqual(all(patches.is_comparable(*item) for item in found.items()), is_comparable, found)
+
+    def test_a_model_that_swaps_its_rows_is_named(self):
+        model = type("Derived", (type("Hunyuan3Dv2_1", (), {}),), {})()
+        self.assertEqual(patches.find_batch_dependent_class(model), "Hunyuan3Dv2_1")
 
     def test_freeu_kernels_schedules_and_code_around_the_call_are_accepted(self):
-        patch = make_function("nodes_freelunch.py")
+        patch = make_function(nodes.__file__.replace("nodes.py", "nodes_freelunch.py"))
         inner = {"patches": {"output_block_patch": [patch]}, "optimized_attention_override": patch}
         options = {
             "transformer_options": inner,
             "sampler_post_cfg_function": [patch],
             "disable_cfg1_optimization": True,
+            "denoise_mask_function": make_function("/ComfyUI/custom_nodes/Detailer/nodes.py"),
         }
         own = {"calc_cond_batch": {"distorch_check": [patch]}, "predict_noise": {None: [patch]}}
-        self.assertEqual(
-            steps.find_obstacle(make_guider(options, object_patches={"model_sampling": patch}, wrappers=own)), ""
-        )
+        self.assertEqual(list_suspects(options, object_patches={"model_sampling": patch}, wrappers=own), {})
 
     def test_only_an_option_that_the_model_call_sees_changes_a_call(self):
         options = {"transformer_options": {"sample_sigmas": torch.ones(2)}}
@@ -162,7 +172,26 @@ class Patches(unittest.TestCase):
             "transformer_options": {**options["transformer_options"], "patches_replace": {"attn1": {0: print}}}
         }
         described = [
-            steps.identify_options(each)
+            patches.identify_options(each)
             for each in (options, {**options, "sampler_post_cfg_function": [print]}, perturbed)
         ]
         self.assertEqual([each == described[0] for each in described], [True, True, False])
+
+
+class Proofs(unittest.TestCase):
+    def test_a_late_step_and_each_image_count_by_the_change_that_the_model_makes(self):
+        x = torch.full((64, 4), 100.0)
+        whole = x + 1
+        for error, dtype, agrees in ((0.005, torch.float16, True), (0.005, torch.float32, False), (0.02, None, False)):
+            part = whole.clone()
+            part[-1] += error
+            self.assertEqual(row_proofs.agree(x, whole, part, dtype), agrees, (error, dtype))
+        self.assertFalse(row_proofs.agree(x, whole, whole * torch.nan, None))
+
+    def test_a_proof_needs_all_steps_of_a_sampling_that_has_ended(self):
+        proof = row_proofs.RowProof(passed={1, 2})
+        self.assertFalse(proof.is_complete)
+        proof.required = frozenset({1, 2, 3})
+        self.assertFalse(proof.is_complete)
+        proof.passed.add(3)
+        self.assertTrue(proof.is_complete)

@@ -147,7 +147,7 @@ class Differences(unittest.TestCase):
         x = torch.ones(1)
         own = {"comfy.sd.load_lora_for_models": "1 Loras", "comfy.sample.sample": "2 Tiles"}
         tracer = mock.Mock(variables=usage.OwnVariables(), code=mock.Mock(describe=functools.partial(dict, own)))
-        link = partner_link.PartnerLink(mock.Mock(), tracer, mock.Mock(), mock.Mock())
+        link = partner_link.PartnerLink(mock.Mock(), tracer, "sampler", mock.Mock(), mock.Mock())
 
         def receive(*unused):
             observed = {"variables": usage.make_empty(), "code": {}, "unused_code": list(unused), "files": {}}

@@ -451,7 +451,7 @@ class Variables(unittest.TestCase):
         observed = {"variables": observation.usage, "code": {}, "unused_code": [], "files": {}}
         answer = payload.encode({"outputs": [x], "observed": observed}, "rows")
         tracer = mock.Mock(variables=self.variables, code=mock.Mock(describe=dict))
-        link = partner_link.PartnerLink(mock.Mock(), tracer, mock.Mock(), mock.Mock())
+        link = partner_link.PartnerLink(mock.Mock(), tracer, "sampler", mock.Mock(), mock.Mock())
         link._job = mock.Mock(job=mock.Mock(is_guest=False), rows=mock.Mock(await_answer=lambda _: answer))
         self.assertEqual(link.receive(0, 0), [x])
         self.own.GAIN = 2.0

@@ -126,13 +126,6 @@ class DirectChild(Partner, SharedRig):
         self.assertEqual(self.list_gpus(result), ["this GPU", self.rig.helper], self.comfyui.read_log())
         self.assert_like_alone(prompt, result)
 
-    def test_a_sampling_without_a_key_stays_in_comfyui(self):
-        prompt = make_guided_prompt("patch", patch=node("SeededPatch", model=["lora", 0]))
-        result = self.comfyui.run(prompt)
-        self.assertEqual(self.list_gpus(result), ["this GPU"])
-        self.assertTrue(result.values.equal(self.rig.alone.run(prompt).values))
-        self.assertIn("an object of the class Generator", self.rig.read_status()["note"])
-
     def test_cancel_during_a_step_frees_the_child(self):
         prompt = make_guided_prompt()
         gate = self.comfyui.close_gate("parent", find_seed(prompt), 1)
@@ -155,6 +148,114 @@ class DirectChild(Partner, SharedRig):
         result = self.comfyui.wait_for_result(prompt_id)
         self.assertIn("may not repeat", result.history["distorch"]["warning"])
         self.assert_like_alone(prompt, result)
+
+
+def add_detailer(prompt, **inputs):
+    links = {"negative": ["bad", 0], "latent_image": ["sampler", 0], "detector": ["detector", 0]}
+    settings = {"cfg": 3.0, "denoise": 0.5, "faces": 1, "side": 8, "habit": ""}
+    return {
+        **prompt,
+        "detector": node("LoadDetector"),
+        "detailer": make_sampler("Detailer", **{**links, **settings, **inputs}),
+        "save": node("SaveLatent", samples=["detailer", 0], filename_prefix="image"),
+    }
+
+
+class PacksNodes(SharedRig):
+    """The partner counts as an unequal GPU, so each sampling's first step waits for it."""
+
+    HAS_TWO_GPUS = True
+    ALONE = ["this GPU"]
+    list_gpus = Partner.list_gpus
+    assert_like_alone = Partner.assert_like_alone
+
+    @classmethod
+    def setUpClass(cls):
+        super().setUpClass()
+        cls.rig.warm_up(make_guided_prompt())
+        cls.rig.write_settings(NEW_SETUP)
+        cls.comfyui.request("/probe/share-single-images", {"is_on": False})
+        cls.addClassCleanup(cls.comfyui.request, "/free", {"free_memory": True})
+
+    def setUp(self):
+        self.comfyui.request("/probe/share-steps", {"is_equal": False})
+        self.comfyui.request("/distorch/retry", {})
+        self.rig.settle()
+        self.both = ["this GPU", self.rig.helper]
+
+    def assert_runs_on(self, prompt, gpus, note="", warning=""):
+        """gpus are those of all samplers in their order."""
+        start = len(self.comfyui.read_log())
+        result = self.comfyui.run(prompt)
+        self.assertEqual(self.list_gpus(result), gpus, self.comfyui.read_log()[start:])
+        found = result.history["distorch"]["warning"]
+        self.assertTrue(warning in found if warning else not found, found)
+        self.assertIn(note, self.rig.read_status()["note"])
+        self.assert_like_alone(prompt, result)
+
+    def test_twelve_faces_are_shared_and_so_is_the_next_run(self):
+        self.assert_runs_on(add_detailer(make_guided_prompt(), faces=12, steps=2), 2 * self.both)
+        self.assert_runs_on(add_detailer(make_guided_prompt()), 2 * self.both)
+
+    def test_no_face_and_small_tiles_leave_the_first_sampler_its_partner(self):
+        for inputs, note in (
+            ({"faces": 0}, "node detailer (Detailer) has not called ComfyUI's sampler"),
+            ({"faces": 64, "side": 4, "steps": 1}, "node detailer (Detailer) samples fewer than"),
+        ):
+            self.assert_runs_on(add_detailer(make_guided_prompt(), **inputs), self.both + self.ALONE, note)
+
+    def test_a_detailer_that_changes_its_model_samples_in_comfyui(self):
+        for habit in ("lora", "module"):
+            prompt = add_detailer(make_guided_prompt(), habit=habit)
+            self.assert_runs_on(prompt, self.both + self.ALONE, "node detailer (Detailer) loads or changes a model")
+
+    def test_a_packs_own_loop_stays_in_comfyui(self):
+        prompt = make_guided_prompt(sampler=make_sampler("LoopingSampler", cfg=3.0, negative=["bad", 0]))
+        self.assert_runs_on(prompt, self.ALONE, "node sampler (LoopingSampler) samples with another pack's")
+        self.assertIn("Choose another sampler", self.rig.read_status()["records"][-1]["reason"])
+
+    def test_an_unlisted_loader_and_a_pipe_are_shared(self):
+        settings = {"unet_name": MODEL, "weight_dtype": "default"}
+        self.assert_runs_on(make_guided_prompt(loader=node("UnlistedLoader", **settings)), self.both)
+        image = self.comfyui.request("/distorch/sidebar")["image"]
+        self.assertGreater(image["estimated_alone_seconds"], 0, "ComfyUI alone has never run this workflow")
+        sampler = make_sampler("PipeSampler", cfg=3.0, negative=["bad", 0], pipe=["loader", 0])
+        del sampler["inputs"]["model"]
+        prompt = make_guided_prompt(loader=node("PipeLoader", **settings), sampler=sampler)
+        del prompt["model"], prompt["lora"]
+        self.assert_runs_on(prompt, self.both)
+
+    def make_patched_prompt(self, habit="", model="lora"):
+        return make_guided_prompt("patch", patch=node("RowPatch", model=[model, 0], habit=habit))
+
+    def test_a_patch_with_independent_rows_is_shared_after_its_trial(self):
+        self.assert_runs_on(self.make_patched_prompt(), self.ALONE, "node patch (RowPatch) patches the model")
+        self.assert_runs_on(self.make_patched_prompt(), self.both)
+        longer = self.make_patched_prompt()
+        longer["sampler"]["inputs"]["steps"] += 1
+        self.assert_runs_on(longer, self.ALONE, "node patch (RowPatch) patches the model")
+
+    def test_a_trial_that_has_missed_a_step_ends_in_the_next_run(self):
+        self.comfyui.request("/probe/share-steps", {"is_equal": False, "joins_late": True})
+        self.assert_runs_on(self.make_patched_prompt(model="model"), self.ALONE)
+        self.comfyui.request("/probe/share-steps", {"is_equal": False})
+        self.assert_runs_on(self.make_patched_prompt(model="model"), self.both, warning="may not repeat")
+
+    def test_a_slow_trial_takes_one_part_of_each_step_in_each_run(self):
+        self.comfyui.request("/probe/share-steps", {"is_equal": False, "wait_limits": [0, 1e9]})
+        for gpus in (self.ALONE, self.ALONE, self.both):
+            self.assert_runs_on(self.make_patched_prompt("slow"), gpus)
+
+    def test_a_patch_that_mixes_rows_or_keeps_state_in_its_last_step_is_never_shared(self):
+        for habit, note in {
+            "mixes": "node patch (RowPatch) gives another result if a step is divided. Bypass it",
+            "closure": "node patch (RowPatch) keeps values",
+            "variable": "CALLS",
+            "module": "node patch (RowPatch) keeps values",
+        }.items():
+            with self.subTest(habit):
+                for _ in range(2):
+                    self.assert_runs_on(self.make_patched_prompt(habit), self.ALONE, note)
 
 
 def make_large_prompt(**nodes):
@@ -277,7 +378,23 @@ class Tokens(SharedRig):
         self.assert_stays(make_large_prompt(latent=latent), "a divided block was not faster")
 
     def test_too_few_tokens_leave_comfyuis_own_result(self):
-        self.assert_stays(make_prompt(), "none of its blocks gets enough tokens")
+        self.assert_stays(make_prompt(), "node sampler (KSampler) samples fewer than 512 × 512 pixels")
+
+    def test_a_sampler_with_few_tokens_leaves_the_next_one_its_team(self):
+        prompt = make_large_prompt(
+            small=node("EmptySD3LatentImage", width=64, height=64, batch_size=1),
+            first=make_sampler(latent_image=["small", 0]),
+            number=node("Scribble", samples=["first", 0]),
+            sampler=make_sampler(steps=3, denoise=["number", 0]),
+        )
+        result = self.comfyui.run(prompt)
+        self.assertEqual(self.list_gpus(result), ["this GPU", *self.both], self.comfyui.read_log())
+
+    def test_each_face_of_a_detailer_is_divided(self):
+        prompt = add_detailer(make_large_prompt(), faces=2, side=64, steps=2, cfg=1.0, negative=["text", 0])
+        result = self.comfyui.run(prompt)
+        self.assertEqual((self.list_gpus(result), result.history["distorch"]["warning"]), (2 * self.both, ""))
+        self.assert_like_alone(prompt, result)
 
     def test_a_child_that_joins_late_causes_a_warning(self):
         self.share(joins_late=True)

@@ -13,6 +13,7 @@ With --suite node-outputs, it compares sequences of edited prompts on a second G
 --suite essentials runs the switch's part of make test-comfyui-update.
 --suite devices runs workflows that choose the second GPU for a VAE or an encoder, as the check ChosenDevices does.
 --suite shared-steps compares prompts whose steps two GPUs share, as the check SharedSteps does.
+  With --packs, it has detailers, tiles, pipes and adapters of the third-party packs in that folder.
 --suite laptop runs workflows whose files only another PC has, as the check LaptopWithGuest does.
 --suite laptop-packs repeats that with rgthree-comfy from the folder --packs, and adds its LoRA loaders.
 --suite pickle-packs has a guest load the pickle of Frame-Interpolation, from the folder --packs, from its own PC.
@@ -31,7 +32,7 @@ from node_outputs.checks import NodeOutputs
 from node_outputs.chosen_devices import ChosenDevices
 from node_outputs.essentials import Essentials
 from node_outputs.real_packs import RealPacks
-from node_outputs.shared_steps import SharedSteps
+from node_outputs.shared_steps import SharedSteps, SharedStepsWithPacks
 from served.checks import DEFAULT_SEEDS, ServedPrompts, parse_seeds
 from served.guests import GuestPrompts
 from served.wine_guest import WineGuest
@@ -69,9 +70,10 @@ def main():
     parser.add_argument("only", nargs="*", help="parts of the names of checks (default: test_seeds, or else all)")
     options = parser.parse_args()
     case = SUITES[options.suite]
+    case = SharedStepsWithPacks if case is SharedSteps and options.packs else case
     case.options = options
     options.only = options.only or ["test_seeds" if hasattr(case, "test_seeds") else "test"]
-    needs_packs = case in (RealPacks, GuestWithPacks, LaptopWithPacks, OwnModels)
+    needs_packs = case in (RealPacks, GuestWithPacks, LaptopWithPacks, OwnModels, SharedStepsWithPacks)
     if needs_packs and not options.packs:
         parser.error(f"the suite {options.suite} needs --packs")
     if options.packs and not needs_packs:

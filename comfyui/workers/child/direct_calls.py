@@ -17,7 +17,7 @@ import torch
 
 from ...comfy_internals.host import speed
 from ...node_outputs.calls import model_state
-from ...node_outputs.calls.description import COMPILE_WRAPPER
+from ...node_outputs.calls.model_state import COMPILE_WRAPPER
 from ...node_outputs.outputs import description
 from .noise import NoiseSupply
 

@@ -11,7 +11,7 @@ import functools
 import itertools
 import uuid
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from typing import Any
+from typing import Any, NoReturn
 
 import comfy.model_management
 import nodes
@@ -22,7 +22,7 @@ from ...comfy_internals.host import call_cache, file_stamps, values
 from ...comfy_internals.host.call_cache import Call
 from ...node_outputs.calls import first_steps, keys, pack_code, tracking
 from ...node_outputs.calls import results as call_results
-from ...node_outputs.calls.description import NoKey
+from ...node_outputs.calls.keys import NoKey
 from ...node_outputs.calls.results import check_finite
 from ...node_outputs.must_stay import MustStay
 from ...node_outputs.outputs import description, lineage, results, shown, torch_settings, tracer
@@ -32,7 +32,8 @@ from ...node_outputs.variables.watch import Observation, VariableWatch
 from ...prompts import graph
 from ...prompts.sockets import WEIGHT_TYPES
 from ...scheduler.queued import Inputs, Outputs
-from ...shared_forward import step_server
+from ...shared_forward.models import Models
+from ...shared_forward.step_server import StepServer
 from ..hardware import memory
 from ..job_data import answers
 from ..job_data.readiness_job import TestKernels
@@ -108,6 +109,7 @@ class OutputRecorder:
         self._exchange_rows = exchange_rows
         self._is_guest = defer is not None
         self._job: messages.JobRequest
+        self._run: _Run | None = None  # It is set while a node's function runs.
         self._kept_objects: set[graph.Link] = set()  # The outputs of this job for which ComfyUI has proxies.
         self._sole_objects: set[graph.Link] = set()  # Those among them that ComfyUI has no RAM to make.
         self._used_models: set[int] = set()  # The ids of the modules with which this job has computed.
@@ -184,6 +186,7 @@ class OutputRecorder:
         may_only_patch = is_receiver and node not in self._job["sampled"] and run.conditions is None
         weights = WeightWatch(modules) if may_only_patch else None
         returned = None
+        self._run = run
         try:
             with self._checking_models(run), weights or contextlib.nullcontext():
                 returned = await self._compute(run, compute)
@@ -194,6 +197,7 @@ class OutputRecorder:
                 raise MustStay(f"needs {run.activity.lacked}, which that PC lacks. Copy it there") from error
             raise
         finally:
+            self._run = None
             may_have_written = weights is None or weights.may_have_written
             if is_receiver and (may_have_written or not self._has_only_patched(run, modules, returned)):
                 self.models.note_receiver(node)
@@ -219,6 +223,21 @@ class OutputRecorder:
                     self._adopt(run, entry, returned[0], generators)
         self._is_seeded |= run.activity.has_seeded
         return returned
+
+    def serve_steps(self) -> NoReturn:
+        """Is the function of a job's PARTNER_NODE, whose inputs are the models."""
+        run = self._run
+        assert run is not None
+        run.activity.has_used_gpu = True
+        job = self._job
+        try:
+            models = Models(self._tracer, [run.inputs[name] for name in sorted(run.inputs, key=int)])
+        except NoKey as error:
+            raise MustStay(f"cannot be compared with ComfyUI's, because of {error}") from None
+        exchange = functools.partial(self._exchange_rows, job["id"])
+        observers = self._variables, self._tracer.code, self.unused, self._read_rows_files
+        with call_cache.handling(None), self._direct.running(keys.SAMPLING) as check:
+            StepServer(models, exchange, check, *observers, job["warms_up"], self._is_guest).serve()
 
     def _read_rows_files(self) -> file_stamps.Stamps:
         """Returns a guest's fingerprints. Even ComfyUI's own nodes may read a pack's file, in a replaced function."""
@@ -306,17 +325,9 @@ class OutputRecorder:
         job = self._job
         run.activity.has_used_gpu = True
         is_sampling = call.method == keys.SAMPLING
-        traced_options = describe_traced_options(call.args[0]) if is_sampling else ""
         if is_sampling and job["serves_rows"]:
-            with self._direct.running(call.method, traced_options) as check:
-                exchange = functools.partial(self._exchange_rows, job["id"])
-                key = self._keys.compute(call)
-                code = self._tracer.code
-                read_files = self._read_rows_files
-                warms_up = job["warms_up"]
-                step_server.serve(
-                    call, key, exchange, check, self._variables, code, self.unused, read_files, warms_up, self._is_guest
-                )
+            raise MustStay("would repeat a sampling for the model of a later one")
+        traced_options = describe_traced_options(call.args[0]) if is_sampling else ""
         calling = self._direct.calling(call.method, traced_options)
         with self.steps.sending(job["id"], run.node) as send_step, calling:
             if is_sampling and job["tries_steps"]:

@@ -41,6 +41,24 @@ def make_input_node(find_outputs: Callable[[str], list[Any]]) -> type:
     return Input
 
 
+def make_partner_node(serve_steps: Callable[[], Any]) -> type:
+    class Partner:
+        """Receives the models of one of ComfyUI's samplers, and computes parts of its steps until it is cancelled."""
+
+        RETURN_TYPES = ()
+        INPUT_IS_LIST = True
+        FUNCTION = "serve"
+
+        @classmethod
+        def INPUT_TYPES(cls) -> dict[str, Any]:
+            return {"required": {}}
+
+        def serve(self, **models: Any) -> Any:
+            return serve_steps()
+
+    return Partner
+
+
 class Preload:
     """Loads a model as a sampler would. Dynamic VRAM reads weights only in a forward, so it gets the file cached."""
 

@@ -108,13 +108,14 @@ class Worker:
         self._executor = adapter.create_executor(self._server)
         nodes.NODE_CLASS_MAPPINGS[plan.INPUT_NODE] = stand_ins.make_input_node(lambda digest: self._inputs[digest])
         nodes.NODE_CLASS_MAPPINGS[plan.PRELOAD_NODE] = stand_ins.Preload
+        nodes.NODE_CLASS_MAPPINGS[plan.PARTNER_NODE] = stand_ins.make_partner_node(lambda: self._recorder.serve_steps())
         nodes.NODE_CLASS_MAPPINGS.update(readiness_job.NODE_CLASSES)
         if setup["owns_gpu"]:
             own_gpu.install()
         if self._gate is not None:
             guest_defaults.install(self._gate.read_defaults)
         identify_files = self._gate.identify_files if self._gate else files.identify
-        call_keys = interception.install(identify_files)
+        call_keys = interception.install()
         is_on_cpu = comfy.model_management.get_torch_device().type == "cpu"
         direct = DirectCalls(NoiseSupply(self._questions.draw, is_on_cpu, setup["comfyuis_kind"]), take_denial)
         self._own_classes = frozenset(nodes.NODE_CLASS_MAPPINGS) - known_classes
@@ -232,7 +233,9 @@ class Worker:
         recorder = self._active_recorder = self._recorder if is_observed else None
         if recorder is None:  # The next observed job then runs all its nodes.
             self._recorder.forget()
-        has_stale_models = recorder is not None and recorder.models.begin_job(job["original"], job["prompt"])
+        # A partner runs few of the nodes, but its models must be in the state that ComfyUI's have after all of them.
+        job_nodes = job["original" if job["serves_rows"] else "prompt"]
+        has_stale_models = recorder is not None and recorder.models.begin_job(job["original"], job_nodes)
         if job["epoch"] != self._epoch or has_stale_models or self._settings.is_cache_stale(job):
             self._unload()
         digests = replaced_code.list_digests(self._code.describe())

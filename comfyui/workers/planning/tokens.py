@@ -26,11 +26,11 @@ MAX_FILES = 256
 
 
 def has_tokens(plan: Plan) -> bool:
-    """Returns whether each sampler has only transformers, and may have MIN_TOKENS in a forward."""
+    """Returns whether all samplers have only transformers, and one of them may have MIN_TOKENS in a forward."""
     loaders = {node for listed in plan.loaders.values() for node in listed}
     if not loaders or not loaders <= plan.movable.keys():
         return False
-    is_long = all(has_enough_tokens(sizes.find_forward_size(plan.prompt, node)) for node in plan.loaders)
+    is_long = any(has_enough_tokens(sizes.find_forward_size(plan.prompt, node)) for node in plan.loaders)
     return is_long and all(_names_transformer(plan.movable[node].name) for node in loaders)
 
 

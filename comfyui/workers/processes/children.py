@@ -158,8 +158,8 @@ class Children:
 
     def note_rows(self, message: messages.RowsAnswer, body: bytes, send: row_exchange.Send) -> None:
         """Each answer counts as a step. The child does not know how many will follow."""
-        if (data := self._find_usable(message["id"])) and data.job.purpose is Purpose.ROWS:
-            data.rows.receive(message, body, send)
+        data = self._find_usable(message["id"])
+        if data and data.job.purpose is Purpose.ROWS and data.rows.receive(message, body, send):
             self._post(events.JobStepped(message["id"], data.job.cut.targets[0], data.rows.count, data.rows.count + 1))
 
     def note_job_message(self, message: messages.AboutJob, body: bytes) -> None:

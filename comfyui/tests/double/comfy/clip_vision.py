@@ -6,6 +6,10 @@
 from . import LocalOnly
 
 
+class Output:
+    """An image's embeddings, as attributes."""
+
+
 class ClipVisionModel:
     def encode_image(self, image, crop=True):
         raise LocalOnly

@@ -32,6 +32,7 @@ class Result:
     counts: dict
     products: int = 0  # On ComfyUI's GPU.
     log: str = ""  # ComfyUI's lines from distorch, and the tab's note.
+    gpus: list = dataclasses.field(default_factory=list)  # Of each sampler. Only shared_steps.py sets it.
 
 
 class PC(pc.PC):

@@ -26,7 +26,7 @@ WRAPPERS_LOAD_LINE = "num_heads: "
 
 
 def face_detailer(g):
-    parts = {"image": plain(g), "clip": g.clip, "vae": g.vae, "bbox_detector": g.add("FaceDetector")}
+    parts = {"image": plain(g), "clip": g.clip, "vae": g.vae, "bbox_detector": g.add("FaceDetector", count=1)}
     return g.add("FaceDetailer", **g.list_settings(**parts), guide_size=64, max_size=64, noise_mask_feather=0)
 
 

@@ -51,7 +51,7 @@ def draw_workflow(seed):
     return build
 
 
-class SharedSteps(Case):
+class SharingCase(Case):
     FLAGS = ("--force-fp32",)
 
     @classmethod
@@ -64,13 +64,14 @@ class SharedSteps(Case):
         cls.pc.comfy.post("/settings", {"distorch.shareSingleImages": True})
         cls.pc.set_switch(True)
 
-    def compute(self, build, route="automatic", percent=50, is_equal=False):
-        """Returns the result, and the GPUs of its last sampler."""
-        self.pc.comfy.post("/always-share", {"percent": percent, "is_equal": is_equal})
+    def compute(self, build, route="automatic", seed=1, **fields):
+        """Returns the result, and the GPUs of its last sampler. The result's gpus has those of each sampler."""
+        self.pc.comfy.post("/always-share", {"percent": 50, "is_equal": False, **fields})
         self.pc.comfy.post("/settings", {"distorch.route": route})
-        result = self.pc.compute(self.pc.make(build, self.tag))
+        result = self.pc.compute(self.pc.make(build, self.tag, seed))
         samplers = self.pc.comfy.get(f"/history/{result.run.id}")[result.run.id]["distorch"]["samplers"]
-        return result, list(samplers.values())[-1]["gpus"]
+        result.gpus = [sampler["gpus"] for sampler in samplers.values()]
+        return result, result.gpus[-1]
 
     def assert_like_alone(self, build, gpus, **fields):
         shared, used = self.compute(build, **fields)
@@ -79,7 +80,10 @@ class SharedSteps(Case):
         alone, _ = self.compute(build, route="here")
         self.tag = self.pc.make_tag()
         self.assertLessEqual(numpy.abs(shared.values - alone.values).max(), MAX_ERROR, shared.log)
+        return shared
 
+
+class SharedSteps(SharingCase):
     def test_seeds(self):
         for seed in self.options.seeds:
             with self.subTest(seed=seed):
@@ -126,7 +130,144 @@ class SharedSteps(Case):
             lambda g: g.load().patch("CFGOverride", cfg=1.0, start_percent=0.5).render(steps=4), BOTH
         )
 
-    def test_a_patch_inside_the_model_call_is_not_shared(self):
+    def test_a_patch_that_keeps_state_is_named_and_never_shared(self):
         for name in ("SelfAttentionGuidance", "EasyCache"):
             with self.subTest(name):
-                self.assert_like_alone(lambda g, name=name: g.load().patch(name).render(), BOTH[:1])
+
+                def build(g, name=name):
+                    return g.load().patch(name).render()
+
+                self.assertIn(f"({name})", self.compute(build, seed=2)[0].log)
+                self.assert_like_alone(build, BOTH[:1])
+
+
+def add_power_lora(g):
+    g.patch("Power Lora Loader (rgthree)", lora_1={"on": True, "lora": "xl_lokr.safetensors", "strength": 0.8})
+    return g
+
+
+def add_ip_adapter(g, **inputs):
+    adapter = g.add("IPAdapterModelLoader", ipadapter_file="adapter.safetensors")
+    vision = g.add("CLIPVisionLoader", clip_name="vit.safetensors")
+    image = g.add("EmptyImage", width=64, height=64, color=255)
+    return g.patch("IPAdapterAdvanced", ipadapter=adapter, clip_vision=vision, image=image, **inputs)
+
+
+def add_face_detailer(g, image, faces=1, **inputs):
+    parts = {"image": image, "clip": g.clip, "vae": g.vae, "bbox_detector": g.add("FaceDetector", count=faces)}
+    return g.add("FaceDetailer", **g.list_settings(**parts, **inputs), guide_size=64, max_size=64, noise_mask_feather=4)
+
+
+def add_tiled_upscale(g, image):
+    parts = {"image": image, "vae": g.vae, "upscale_model": g.add("UpscaleModelLoader", model_name="twice.safetensors")}
+    return g.add(
+        "UltimateSDUpscale", **g.list_settings(**parts), upscale_by=2.0, tile_width=128, tile_height=64, tile_padding=8
+    )
+
+
+def easy_pipe(g):
+    sizes = {"resolution": "width x height (custom)", "empty_latent_width": 64, "empty_latent_height": 64}
+    pipe = g.add("easy fullLoader", ckpt_name="xl.safetensors", positive=f"a fox {g.tag}", negative="blurry", **sizes)
+    pipe = g.add("easy preSampling", pipe=pipe, steps=3, cfg=4.0, seed=g.seed, sampler_name="euler", scheduler="simple")
+    return [g.add("easy kSampler", pipe=pipe, image_output="Hide")[0], 1]
+
+
+def draw_packs_workflow(seed):
+    """Returns a function that adds the nodes of a seed's workflow."""
+
+    def build(g):
+        draws = random.Random(seed)
+        g.load(loader=draws.choice(["CheckpointLoaderSimple", "CheckpointLoader|pysssss"]))
+        for add in (add_power_lora, lambda g: add_controlnet(g, g.make_image())):
+            if draws.random() < 0.5:
+                add(g)
+        image = g.render(sampler_name=draws.choice(SAMPLERS))
+        for add in draws.sample([add_face_detailer, add_tiled_upscale], draws.choice([1, 1, 2])):
+            image = add(g, image)
+        return image
+
+    return build
+
+
+class SharedStepsWithPacks(SharingCase):
+    """The repository does not contain the third-party packs, so only served_seeds.py runs these."""
+
+    PACKS = (
+        "ComfyUI-Custom-Scripts",
+        "ComfyUI-Easy-Use",
+        "ComfyUI-Impact-Pack",
+        "ComfyUI_IPAdapter_plus",
+        "ComfyUI_UltimateSDUpscale",
+        "rgthree-comfy",
+    )
+
+    @classmethod
+    def list_real_packs(cls):
+        return [*super().list_real_packs(), *(cls.options.packs / name for name in cls.PACKS)]
+
+    def assert_all_shared(self, build):
+        shared = self.assert_like_alone(build, BOTH)
+        self.assertEqual(shared.gpus, [BOTH] * len(shared.gpus), shared.log)
+
+    def assert_only_first_shared(self, build, reason, **fields):
+        shared = self.assert_like_alone(build, BOTH[:1], **fields)
+        self.assertEqual(shared.gpus[0], BOTH, shared.log)
+        self.assertIn(reason, shared.log)
+
+    def test_seeds(self):
+        for seed in self.options.seeds:
+            with self.subTest(seed=seed):
+                self.assert_all_shared(draw_packs_workflow(seed))
+
+    def test_twelve_faces_after_a_run_that_has_loaded_the_same_model(self):
+        def build(g, faces):
+            return add_face_detailer(g, add_power_lora(g.load(loader="CheckpointLoader|pysssss")).render(), faces)
+
+        self.compute(lambda g: build(g, 1), route="here", seed=2)
+        self.assert_all_shared(lambda g: build(g, 12))
+
+    def test_no_face(self):
+        self.assert_only_first_shared(lambda g: add_face_detailer(g, g.load().render(), 0), "has not called")
+
+    def test_a_lora_in_a_detailers_text(self):
+        def build(g):
+            return add_face_detailer(g, g.load().render(), wildcard="<lora:xl_lokr:0.8> a face")
+
+        self.assert_only_first_shared(build, "(FaceDetailer) loads or changes a model")
+
+    def test_tiles_with_a_controlnet(self):
+        self.assert_all_shared(lambda g: add_tiled_upscale(g, add_controlnet(g.load(), g.make_image()).render()))
+
+    def test_small_tiles(self):
+        reason = "(UltimateSDUpscale) samples fewer than"
+        self.assert_only_first_shared(lambda g: add_tiled_upscale(g, g.load().render()), reason, min_pixels=512 * 512)
+
+    def test_easy_uses_pipe(self):
+        self.assertEqual(self.compute(easy_pipe, seed=2)[1], BOTH)
+        shared, _ = self.compute(easy_pipe)
+        self.assertEqual(shared.gpus, [BOTH], shared.log)
+        self.pc.comfy.post("/free", {"free_memory": True})
+        alone, gpus = self.compute(easy_pipe, route="here")
+        self.assertEqual(gpus, BOTH[:1])
+        self.assertLessEqual(numpy.abs(shared.values - alone.values).max(), MAX_ERROR)
+
+    def test_an_ip_adapter_after_its_trial(self):
+        def build(g):
+            return add_ip_adapter(g.load(), start_at=0.3).render(steps=4)
+
+        trial, gpus = self.compute(build, seed=2)
+        self.assertEqual(gpus, BOTH[:1])
+        self.assertIn("(IPAdapterAdvanced) patches the model", trial.log)
+        self.assert_all_shared(build)
+
+    def test_an_ip_adapter_with_a_mask_and_a_batch(self):
+        """Each image has its own mask, which a GPU with only the second image would not find."""
+
+        def build(g, values):
+            masks = [g.add("MaskToImage", mask=g.add("SolidMask", value=each, width=64, height=64)) for each in values]
+            mask = g.add("ImageToMask", image=g.add("ImageBatch", image1=masks[0], image2=masks[1]), channel="red")
+            return add_ip_adapter(g.load(), attn_mask=mask).render(latent=g.make_latent(2))
+
+        for values, gpus, reason in (((1.0, 0.0), BOTH[:1], "gives another result"), ((0.5, 0.5), BOTH, "patches")):
+            self.assertIn(reason, self.compute(lambda g, values=values: build(g, values), seed=2)[0].log)
+            self.assert_like_alone(lambda g, values=values: build(g, values), gpus)

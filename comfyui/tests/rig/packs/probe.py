@@ -282,7 +282,7 @@ def install(routes):
         """Has the other GPUs share all steps, or none if is_equal is null, so that no forecast decides a test.
 
         With joins_late, that GPU joins at the second step. runtime replaces ComfyUI's own description of its runtime.
-        With divides_tokens, min_speedup is that which the block check needs.
+        With divides_tokens, min_speedup is that which the block check needs. wait_limits are those of a trial.
         """
         fields = await request.json()
         is_equal = fields["is_equal"]
@@ -305,6 +305,8 @@ def install(routes):
         override(waiting, "_should_await_greeting", lambda *_: True)
         override(link, "join", join_late if fields.get("joins_late") else join)
         override(load("shared_forward.block_check"), "MIN_SPEEDUP", fields.get("min_speedup", 0))
+        override(load("executor.shared_node"), "MIN_PIXELS", 64 * 64)
+        override(load("executor.patched_rows"), "WAIT_LIMITS", fields.get("wait_limits", (math.inf, math.inf)))
         override(steps, "describe_runtime", lambda: fields.get("runtime", describe_runtime()))
         return web.json_response({})
 

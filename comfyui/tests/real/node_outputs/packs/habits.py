@@ -106,18 +106,21 @@ def WrapperText():
 class FixedFace:
     """Stands for a detector of the Impact Pack."""
 
+    def __init__(self, count):
+        self.count = count
+
     def setAux(self, _):
         pass
 
     def detect(self, image, *args, **kwargs):
         mask = numpy.pad(numpy.ones((24, 24), numpy.float32), 12)
         face = sys.modules["impact.core"].SEG(None, mask, 1.0, [8, 8, 56, 56], [20, 20, 44, 44], "face", None)
-        return tuple(image.shape[1:3]), [face]
+        return tuple(image.shape[1:3]), [face] * self.count
 
 
 @node("BBOX_DETECTOR")
-def FaceDetector():
-    return (FixedFace(),)
+def FaceDetector(count: INT):
+    return (FixedFace(count),)
 
 
 # The following nodes have their own type of model.

@@ -3,6 +3,7 @@
 
 """Has the second GPU share every step. Those of the small models are too short for a forecast to ask for that."""
 
+import math
 import sys
 
 from aiohttp import web
@@ -17,7 +18,7 @@ def find_module(name):
 
 @PromptServer.instance.routes.post("/always-share")
 async def always_share(request):
-    """With is_equal false, the first step waits for the child."""
+    """With is_equal false, the first step waits for the child. min_pixels is the smallest shared sampling of a pack."""
     fields = await request.json()
     teams = find_module("placement.teams")
 
@@ -28,6 +29,8 @@ async def always_share(request):
 
     teams.find_sharing = find_sharing
     find_module("placement.partners")._is_worth_waiting = lambda *_: True  # A busy machine must not decide a check.
+    find_module("executor.patched_rows").WAIT_LIMITS = (math.inf, math.inf)
+    find_module("executor.shared_node").MIN_PIXELS = fields.get("min_pixels", 0)
     if fields.get("divides_tokens"):
         find_module("placement.partners")._should_await_greeting = lambda *_: True
         find_module("shared_forward.block_check").BlockCheck.judge = lambda _: None

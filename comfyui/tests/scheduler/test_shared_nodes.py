@@ -1,0 +1,150 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""Scripts for prompts whose samplers share their steps although packs' nodes come before or after them."""
+
+from unittest import mock
+
+from prompts import node, sampler
+from scripted import Script, make_gpu
+
+from comfyui.prompts.plan import PARTNER_NODE
+from comfyui.scheduler import actions, events
+from comfyui.scheduler.actions import Decision
+from comfyui.scheduler.gpus import Household
+from comfyui.scheduler.placement import explanations, situations
+from comfyui.scheduler.placement.routes import Engine
+from comfyui.scheduler.reasons import Reason
+from comfyui.scheduler.timing.estimates import Estimate, Estimates
+from comfyui.scheduler.timing.forecast import HERE
+from comfyui.scheduler.workers.job import Purpose
+from comfyui.workers.planning.plans import Entry
+
+NAME = "den/cuda:1"
+SMALL = events.Whole("its tiles are small")
+
+
+def add_detailer(name="OtherDetailer", **inputs):
+    detailer = node(name, **{"model": ["model", 0], "image": ["decode", 0], "cfg": 4.0, **inputs})
+    return {"detailer": detailer, "save": node("Save", images=["detailer", 0])}
+
+
+class SharedNodes(Script):
+    estimates = Estimates({place: Estimate(30.0) for place in (HERE, NAME)})
+
+    def setUp(self):
+        super().setUp()
+        self.seed = 0
+        self.use_gpu(make_gpu(NAME, is_local=True, uuid=NAME, equals_own=True))
+
+    def use_gpu(self, gpu):
+        self.household = Household((gpu,))
+        self.tick()
+        self.make_ready()
+
+    def make_prompt(self):
+        self.seed += 1
+        return self.prompt(self.seed, sampler=sampler(seed=self.seed, cfg=4.0, steps=20), **self.changes)
+
+    def take(self, **changes):
+        """Begins a guided prompt, and returns the team of each sampler."""
+        self.changes = changes
+        self.take_prompt(self.make_prompt(), f"prompt {self.seed}", {})
+        self.teams = dict(self.ask(events.PlacementAsked(), actions.Placed).teams)
+        self.post(events.TurnPlaced())
+        return self.teams
+
+    def list_jobs(self):
+        return [each.job for each in self.list_actions(actions.SendJob) if each.job.purpose is Purpose.ROWS]
+
+    def sample(self, name, whole=None, obstacle=""):
+        """Plays one sampler's node. With whole, it shares no step."""
+        team = self.teams[name]
+        self.post(events.SharingBegan(name, team))
+        job = self.list_jobs()[-1]
+        if whole is None:
+            self.ask(events.RowsMissing(name, team, team.partners[0]), Decision)
+            for count in (1, 2, 3):
+                self.report(events.JobStepped(job.id, name, count, count + 1))
+        self.post(events.SharingEnded(team, obstacle, is_divided=whole is None, whole=whole))
+        self.post(events.SamplingEnded(name, HERE, Engine.COMFYUI, None if whole else team))
+        self.report(events.JobEnded(job.id))
+
+    def end_prompt(self):
+        """Returns the route of the same workflow's next prompt."""
+        self.end()
+        self.tick()
+        item = self.find_item(Entry(0, "next", self.make_prompt(), {}, ["save"]))
+        return situations.find_route(self.state, item)[0]
+
+    def test_a_partner_builds_only_the_model_of_each_sampler(self):
+        self.assertEqual(self.take(**add_detailer()).keys(), {"sampler", "detailer"})
+        for name in self.teams:
+            self.sample(name)
+            cut = self.list_jobs()[-1].cut
+            self.assertEqual((cut.targets, cut.prompt[name]), ([name], node(PARTNER_NODE, **{"0": ["model", 0]})))
+            self.assertNotIn("text", cut.prompt)
+
+    def test_a_node_with_whole_steps_leaves_the_other_one_its_partner_in_each_run(self):
+        self.take(**add_detailer())
+        self.sample("sampler", SMALL)
+        self.sample("detailer")
+        self.assertIn(SMALL.reason, self.read_tab()["note"])
+        self.assertIsNotNone(self.end_prompt().team)
+
+    def test_a_prompt_without_a_shared_step_is_not_announced_again_and_the_tab_names_the_cause(self):
+        self.take()
+        self.sample("sampler", SMALL)
+        route = self.end_prompt()
+        self.assertIsNone(route.team)
+        self.assertIn(SMALL.reason, route.reason)
+        self.assertIn(SMALL.reason, self.state.records.recent[-1].reason)
+
+    def test_a_trial_causes_no_backoff_unless_it_fails(self):
+        for is_temporary in (True, False):
+            self.take()
+            self.ask(events.RowsMissing("sampler", self.teams["sampler"], self.teams["sampler"].partners[0]), Decision)
+            self.sample("sampler", events.Whole("of its patch", is_temporary))
+            self.assertEqual(self.end_prompt().team is not None, is_temporary)
+            self.assertIn("of its patch", self.state.records.recent[-1].reason)
+
+    def test_a_slow_division_of_a_face_costs_the_first_sampler_no_team(self):
+        self.take(**add_detailer())
+        self.sample("sampler")
+        self.sample("detailer", obstacle=Reason.TOKENS_TOO_SLOW())
+        self.assertIsNotNone(self.end_prompt().team)
+
+    def test_a_child_that_freezes_between_two_faces_is_given_up(self):
+        team = self.take(**add_detailer())["detailer"]
+        question = events.RowsMissing("detailer", team, team.partners[0]._replace(is_equal=False))
+        self.post(events.SharingBegan("detailer", team))
+        self.report(events.JobStepped(self.list_jobs()[-1].id, "detailer", 1, 2))
+        self.now += 1
+        self.post(events.SharingBegan("detailer", team))
+        self.stay_awake(600)
+        self.assertIn("has stopped making progress", self.ask(question, Decision).reason)
+
+    def test_an_unlisted_loader_is_shared_once_comfyui_is_timed(self):
+        self.estimates = Estimates()
+        self.assertEqual(self.take(model=node("OtherCycler", ckpt_name="large.safetensors")), {})
+        self.step(seconds=5.0)
+        self.post(events.SamplingEnded("sampler", HERE, Engine.COMFYUI))
+        self.assertIsNotNone(self.end_prompt().team)
+
+    def test_the_tab_names_the_node_that_another_pc_refuses(self):
+        self.use_gpu(make_gpu(NAME, confines_guests=True))
+        self.assertEqual(self.take(**add_detailer()), {})
+        reason = self.end_prompt().reason
+        self.assertIn(f"{NAME} cannot share its steps, because node detailer (OtherDetailer) may not run", reason)
+
+    def test_the_second_prompt_of_a_queue_does_not_blame_a_next_prompt(self):
+        self.enqueue([self.prompt(1)])
+        self.begin(self.prompt(0))
+        self.read_queue()
+        item = self.state.window[0]
+        self.queue = []
+        self.end()
+        self.read_queue()
+        with mock.patch.object(self.state.records, "has_waited", return_value=True):
+            reason = explanations.explain_missing_job(self.state, item)
+        self.assertNotIn(reason, (Reason.NEXT_HAS_NO_JOB(), Reason.SAME_SAMPLERS()))
