@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Container, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from ..prompts import graph
 from ..prompts.graph import Prompt
@@ -43,6 +43,16 @@ class Held:
     sockets: frozenset[int] | None  # Those that hold only data, or None if a child cannot use any.
     inputs: Inputs | None = None  # The inputs from which it was computed early.
     stamps: dict[str, tuple[int, ...]] = dataclasses.field(default_factory=dict)  # Of the files that it named then.
+    data_bytes: int | None = None  # It is None unless all outputs are data.
+    is_reused: bool = False  # ComfyUI takes these outputs of an earlier prompt instead of running the node.
+
+
+class EarlierResults(NamedTuple):
+    """The outputs of a finished prompt's samplers and of the costly nodes after them. All nodes are digests."""
+
+    outputs: dict[str, Held]
+    nodes: frozenset[str]  # All such nodes, including those whose outputs are not kept.
+    impure_ancestors: frozenset[str]  # The outputs are valid while ComfyUI's cache has these nodes.
 
 
 @dataclasses.dataclass(eq=False)
@@ -160,6 +170,7 @@ class Running:
     chosen_obstacle: str = ""  # A clause on why that GPU's worker cannot compute this one prompt.
     miss_reason: str = ""  # It completes "because of", if its job has differed from this prompt.
     is_repetition: bool = False  # ComfyUI's cache has its samplers from the previous prompt.
+    expects_cache_hit: bool = False  # It is a repetition, and those samplers have finished and were not evicted.
     is_new_workflow: bool = False  # The previous prompt with a sampler was of another kind.
     is_placed: bool = False  # It has chosen between its job and ComfyUI.
     is_delegated: bool = False  # A job or a chosen GPU computes its samplers.

@@ -22,7 +22,7 @@ from .placement.origins import Origins
 from .placement.routes import Cause, Engine, Pin
 from .placement.routing import Routing
 from .placement.switch import Switch
-from .queued import Edit, Held, Queued, Running
+from .queued import EarlierResults, Edit, Held, Queued, Running
 from .reasons import Reason
 from .records import Records
 from .retries import backoffs, failures
@@ -58,6 +58,7 @@ class State:
         self.latest: Queued | None = None  # The running prompt, or the last one, of those with a plan.
         self.last_prompt_end = 0.0
         self.last_use = 0.0  # This is the time of the latest prompt's end, or of the latest use of the page.
+        self.has_seemed_last = False  # The latest prompt had waited, and began with no prompt behind it.
         self.has_succeeded = False  # The last prompt has succeeded.
         self.items: list[Queued] = []  # The prompts of the latest reading, with the running one and the guess.
         self.window: list[Queued] = []  # The next prompts that can get a job beside the latest one.
@@ -68,6 +69,7 @@ class State:
         self.own_models = Loaded()  # Those of the latest prompt that ComfyUI has computed itself.
         self.deferred_free: Mapping[str, bool] | None = None  # The flags of a POST /free that waits for the queue.
         self.held: dict[str, Held] = {}  # By the digest of the node. It is replaced, and never changed.
+        self.earlier_results: list[EarlierResults] = []  # The oldest is first. See placement/reuse.py.
 
         # These describe the GPUs.
         self.household = Household()
@@ -92,6 +94,7 @@ class State:
         self.origins = Origins()
         self.next_origins_save = 0.0
         self.proofs = Proofs()
+        self.proven_loaders: set[str] = set()  # The classes of the loaders that a worker has run to their end.
         self.records = Records()
         self.notes = Notes(self.outbox)
         self.routing = Routing()

@@ -46,6 +46,11 @@ CLASSES = {
     "OtherStack": NodeClass(("MODEL", "CLIP")),
     "ShowingSampler": NodeClass(("LATENT",), is_output=True),
     "OtherCycler": NodeClass(("MODEL",), may_change=True),
+    "OtherSeed": NodeClass(("INT",), may_change=True),
+    "OtherLoader": NodeClass(("MODEL",)),
+    "UnetLoaderGGUF": NodeClass(("MODEL",)),
+    "UpscaleModelLoader": pure("UPSCALE_MODEL"),
+    "ImageUpscaleWithModel": pure("IMAGE"),
     "OtherText": NodeClass(("STRING",), is_pure=True),
     "OtherWildcards": NodeClass(("STRING",)),
     "OtherPipe": NodeClass(("PIPE", "MODEL", "LATENT")),
@@ -69,14 +74,14 @@ CLASSES = {
     "Service": NodeClass(("IMAGE",), obstacle="calls a web service"),
     "Save": NodeClass((), is_output=True),
 }
-# A file whose name begins with "large" is too large for a child.
+# A file whose name begins with "large" is too large for a child. One that begins with "absent" does not exist.
 CATALOG = types.SimpleNamespace(
     classify=CLASSES.__getitem__,
     describe_host=Host,
     measure_models=lambda value: sum(
         2 << 30 if v.startswith("large") else 1 << 20
         for v in value["inputs"].values()
-        if str(v).endswith((".safetensors", ".ckpt"))
+        if str(v).endswith((".safetensors", ".ckpt", ".gguf", ".pth")) and not v.startswith("absent")
     ),
 )
 

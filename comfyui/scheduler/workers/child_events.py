@@ -150,6 +150,7 @@ def note_step(state: State, event: events.JobStepped) -> None:
         child.loaded = Loaded.of(job.plan)
         child.loaded_epoch = state.epoch
         state.switch.record(job)
+        preloads.note_loaders(state, job)
         state.outbox.tick_soon()
 
 
@@ -232,6 +233,7 @@ def _conclude(state: State, job: Job) -> None:
     elif job.purpose.is_for_prompt:
         if job.has_sampled:
             checks.accept_as_proof(state, job)
+            preloads.note_loaders(state, job)
         jobs.finish(state, job)
     else:
         checks.conclude(state, job)

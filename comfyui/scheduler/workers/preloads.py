@@ -5,14 +5,13 @@
 
 from __future__ import annotations
 
-from ...prompts import graph, settings
-from ...prompts.plan import PRELOAD_NODE, Cut, JobPlan, Plan, make_stand_in
-from ..placement import filters, situations
+from ...prompts.plan import NO_JOB, PRELOAD_NODE, Cut, Plan
+from ..placement import situations
 from ..queued import Queued
 from ..state import State
 from ..timing import route_times
 from ..timing.pace import Loaded
-from . import jobs
+from . import early_loaders, jobs
 from .job import Job, Purpose
 from .pool import Child
 
@@ -42,23 +41,19 @@ def list_due(state: State) -> list[str]:
             return False
         estimate = estimates.by_place.get(gpu)
         can_load = not (estimate.copy_seconds or estimate.obstacle) if estimate else gpu in state.pool.local_direct_gpus
-        return can_load and state.may_serve(item, gpu) and not filters.check_partner(state, plan, gpu)
+        has_own_version = gpu not in state.proofs.versions
+        return can_load and has_own_version and state.may_serve(item, gpu) and bool(_cut(state, plan, gpu).targets)
 
     return [] if estimates.exceeds_ram else list(filter(is_due, state.household.others))
 
 
 def _can_preload(state: State, item: Queued) -> bool:
-    """The user has not pressed Run, so only ComfyUI's own loaders may run, on files that cannot hold code."""
-    return situations.is_automatic(state, item) and state.is_eligible(item) and _has_plain_loaders(item.plan)
+    return situations.is_automatic(state, item) and state.is_eligible(item) and not item.plan.remote_files
 
 
-def _has_plain_loaders(plan: Plan) -> bool:
-    loaders = _list_loaders(plan, plan.find_job())
-    texts = (text for value in loaders.values() for text in value["inputs"].values() if isinstance(text, str))
-    has_only_safetensors = all(text.lower().endswith(".safetensors") for text in texts if "." in text)
-    is_plain = all(plan.classes[node].is_builtin and not graph.links(value) for node, value in loaders.items())
-    is_unchanged = not any(plan.movable[node].is_wrapped for node in loaders)
-    return bool(loaders and plan.loaders) and has_only_safetensors and is_plain and is_unchanged
+def _cut(state: State, plan: Plan, gpu: str) -> Cut:
+    job = state.find_job(plan, gpu) or NO_JOB
+    return early_loaders.make_cut(plan, job, state.proven_loaders, gpu in state.pool.guest_gpus)
 
 
 def start_due(state: State) -> None:
@@ -70,7 +65,7 @@ def start_due(state: State) -> None:
         child = state.pool.find_own(gpu)
         if child is not None and child.is_idle:
             state.edit.tried.add(gpu)
-            _start(state, state.preview, child, _cut(plan, state.find_job(plan, gpu)), "the user has chosen its models")
+            _start(state, state.preview, child, _cut(state, plan, gpu), "the user has chosen its models")
         elif child is not None and (busy := child.job) is not None and not busy.is_done:
             if busy.purpose in (Purpose.PRELOAD, Purpose.WARM_UP) and busy.plan.files != plan.files:
                 jobs.drop(state, busy, "the user has chosen other models")
@@ -86,10 +81,10 @@ def start_for_team(state: State) -> None:
     for gpu in team.list_gpus():
         child = state.pool.choose_child(gpu)
         is_due = gpu not in running.preloading_partners and state.pool.find_loaded(gpu, state.epoch).files != plan.files
-        if child is None or not is_due or not state.may_take(plan, gpu) or not _has_plain_loaders(plan):
+        if child is None or not is_due or not state.may_take(plan, gpu):
             continue
         running.preloading_partners.add(gpu)
-        if PRELOAD_NODE in (cut := _cut(plan, state.find_job(plan, gpu))).prompt:
+        if PRELOAD_NODE in (cut := _cut(state, plan, gpu)).prompt:
             _start(state, running.item, child, cut._replace(targets=[PRELOAD_NODE]), "it will share ComfyUI's steps")
 
 
@@ -107,36 +102,23 @@ def cancel_all(state: State) -> None:
         jobs.drop(state, job, "the user has unloaded the models")
 
 
-def _list_loaders(plan: Plan, job: JobPlan | None) -> graph.Prompt:
-    """Returns a job's movable loaders, with the values of their constant inputs instead of links."""
-    nodes = (node for node in job.users_loaders if node in plan.movable) if job else ()
-    return {node: _resolve_constants(plan.prompt, node) for node in nodes}
-
-
-def _resolve_constants(prompt: graph.Prompt, node: str) -> graph.Node:
-    """Returns a loader with links only to computed values. It omits those that only place memory."""
-    inputs = {}
-    for name, given in prompt[node]["inputs"].items():
-        if (value := graph.read_constant(prompt, node, name)) is not None:
-            inputs[name] = value
-        elif graph.is_link(given) and not settings.places_memory(name):
-            inputs[name] = given
-    return make_stand_in(prompt[node]["class_type"], **inputs)
-
-
-def _cut(plan: Plan, job: JobPlan | None) -> Cut:
-    """Runs all loaders, and moves the first sampler's diffusion model to the GPU."""
-    prompt = _list_loaders(plan, job)
-    for node in sorted(next(iter(plan.loaders.values())) & prompt.keys())[:1]:
-        if "MODEL" in (outputs := plan.classes[node].outputs):
-            model = [node, outputs.index("MODEL")]
-            prompt[PRELOAD_NODE] = make_stand_in(PRELOAD_NODE, model=model, name=plan.movable[node].name)
-    return Cut(prompt, list(prompt), [], [])
+def note_loaders(state: State, job: Job) -> None:
+    """Records the loaders that a job has run. A worker would have ended that job at a download or a written file."""
+    begun = [loaders for sampler, loaders in job.plan.loaders.items() if job.pace.count_done(sampler)]
+    nodes = job.list_nodes() if job.has_sampled else [node for loaders in begun for node in loaders]
+    loaders = job.own_plan.users_loaders.keys() & job.cut.prompt.keys() & set(nodes)
+    state.proven_loaders |= {job.cut.prompt[node]["class_type"] for node in loaders}
 
 
 def conclude(state: State, job: Job) -> None:
-    """A failure has no consequence, because the prompt's own job will meet it again."""
-    if not job.error and (child := state.pool.find_own(job.gpu)):
+    """A failure starts no backoff, because the prompt's own job will meet it again."""
+    failed = job.cut.prompt.get(job.failed_node)
+    if failed is not None and failed["class_type"] in state.proven_loaders:
+        state.proven_loaders.remove(failed["class_type"])
+        if job.failed_node not in _cut(state, job.plan, job.gpu).prompt:  # The other loaders get a second attempt.
+            state.edit.tried.discard(job.gpu)
+    has_model = any(not loaders.isdisjoint(job.cut.prompt) for loaders in job.plan.loaders.values())
+    if has_model and not job.error and (child := state.pool.find_own(job.gpu)):
         child.loaded = Loaded(job.plan.files, UNUSED)
         child.loaded_epoch = state.epoch
         state.switch.note_loaded(job.plan, job.gpu)
