@@ -10,6 +10,8 @@ import logging
 import os
 from typing import Any
 
+from comfy_execution.utils import CurrentNodeContext
+
 from ..cluster import late
 from ..comfy_internals.host import call_cache, file_stamps
 from ..node_outputs.calls.description import NoKey
@@ -34,12 +36,19 @@ class OutputAdoption(JobReader):
     """After a miss, ComfyUI runs the remaining nodes itself, with its own models."""
 
     def __init__(
-        self, dispatcher: Dispatcher, node_tracer: tracer.Tracer, data: JobData, placement: Placement, difference: str
+        self,
+        dispatcher: Dispatcher,
+        node_tracer: tracer.Tracer,
+        data: JobData,
+        placement: Placement,
+        prompt_id: str,
+        difference: str,
     ) -> None:
         assert data.results is not None
         super().__init__(dispatcher, data.job, data.results, difference)
         self._adoptable = data.adoptable
         self._tracer = node_tracer
+        self._prompt_id = prompt_id
         self._plan = self._job.plan
         self._nodes = set(self._job.cut.prompt).difference(self._job.cut.sent) & placement.on_cluster
         self._samplers: dict[absent.SkippedNode, str] = {}  # The name of each adopted one.
@@ -54,7 +63,8 @@ class OutputAdoption(JobReader):
         untouched = self._note_received(inputs)
         if (node in self._adoptable or proxies) and node in self._nodes and not self.reason:
             taken = None  # The data of a node that ComfyUI runs too.
-            with self._missing_on_error():  # Another PC may send any values.
+            # Another PC may send any values. Without the context, a script's prompt has no node for its progress.
+            with self._missing_on_error(), CurrentNodeContext(self._prompt_id, node):
                 key, result = self._find(node, instance, inputs, untouched) or ([], None)
                 if result is not None:
                     self._keys[node] = key

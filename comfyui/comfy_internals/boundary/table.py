@@ -295,6 +295,8 @@ _SWITCH_READS = [
         "get_output_from_returns(return_values, obj)"),
     *declare(Feature.LOOKAHEAD, Use.READ, "it selects a prompt's keys in the caches", "comfy_execution.utils",
         "current_prompt_id"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "an adopted node reports its steps", "comfy_execution.utils",
+        "CurrentNodeContext"),
     *declare(Feature.LOOKAHEAD, Use.READ, "the hooks follow ComfyUI's executor, and a child has its own", _EXECUTOR,
         "__init__(server, cache_type=, cache_args=)", "reset()", ".cache_type", ".caches", ".runs"),
     *declare(Feature.LOOKAHEAD, Use.READ, "a prompt restarts elsewhere after it has run out of memory", _MANAGEMENT,

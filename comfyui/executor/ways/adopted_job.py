@@ -15,6 +15,7 @@ from ...scheduler import events
 from ...scheduler.actions import Placement
 from ...scheduler.placement.routes import Engine
 from ...scheduler.queued import Inputs
+from ...scheduler.state import State
 from ...scheduler.timing.forecast import HERE
 from ...workers.job_data.preparation import JobData
 from ..driver.dispatcher import Dispatcher
@@ -47,7 +48,13 @@ class AdoptedJob(Way):
         self._job = data.job
         self.substitution = substituter.substitute(self._item, self._placement)
         difference = f", which may round differently; {self._describe_repetition(placement)}"
-        self._adoption = self.adoption_class(dispatcher, tracer, data, self._placement, difference)
+        remark = "" if dispatcher.query(self._is_on_equal_gpu) else difference
+        self._adoption = self.adoption_class(dispatcher, tracer, data, self._placement, self._item.id, remark)
+
+    def _is_on_equal_gpu(self, state: State) -> bool:
+        """A guest's system or PyTorch may differ, even if its GPU is equal."""
+        gpu = state.household.find(self._job.gpu)
+        return gpu is not None and gpu.equals_own and not self._job.is_guest
 
     def begin(self) -> None:
         running = self._running

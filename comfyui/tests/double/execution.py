@@ -20,7 +20,7 @@ import script
 from comfy_execution import progress
 from comfy_execution.caching import BasicCache, CacheKeySetID, CacheKeySetInputSignature
 from comfy_execution.graph import DynamicPrompt, ExecutionList, get_input_info, is_link
-from comfy_execution.utils import current_prompt_id
+from comfy_execution.utils import CurrentNodeContext, current_prompt_id
 
 CacheEntry = collections.namedtuple("CacheEntry", "ui outputs")
 
@@ -80,12 +80,13 @@ def get_input_data(inputs, class_def, unique_id, execution_list=None, dynprompt=
 
 async def _async_map_node_over_list(prompt_id, unique_id, obj, input_data_all, func, v3_data=None):
     """Calls a method once for each item of the longest input. A shorter input repeats its last item."""
-    if getattr(obj, "INPUT_IS_LIST", False):
-        return [getattr(obj, func)(**input_data_all)]
-    return [
-        getattr(obj, func)(**{name: items[min(i, len(items) - 1)] for name, items in input_data_all.items()})
-        for i in range(max(map(len, input_data_all.values()), default=1))
-    ]
+    with CurrentNodeContext(prompt_id, unique_id):
+        if getattr(obj, "INPUT_IS_LIST", False):
+            return [getattr(obj, func)(**input_data_all)]
+        return [
+            getattr(obj, func)(**{name: items[min(i, len(items) - 1)] for name, items in input_data_all.items()})
+            for i in range(max(map(len, input_data_all.values()), default=1))
+        ]
 
 
 async def get_output_data(

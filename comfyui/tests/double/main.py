@@ -28,6 +28,7 @@ import server
 import torch
 from comfy.cli_args import args
 from comfy_execution import progress
+from comfy_execution.utils import current_node_id
 
 MODEL_FOLDERS = ("checkpoints", "diffusion_models", "embeddings", "loras", "text_encoders", "upscale_models", "vae")
 
@@ -98,7 +99,8 @@ def start_comfyui(asyncio_loop=None):
 
     def report_progress(value, total, preview, node_id=None):
         comfy.model_management.throw_exception_if_processing_interrupted()
-        progress.get_progress_state().update_progress(node_id or prompt_server.last_node_id, value, total)
+        last_node_id = prompt_server.client_id and prompt_server.last_node_id  # ComfyUI sets it only for a client.
+        progress.get_progress_state().update_progress(node_id or current_node_id.get() or last_node_id, value, total)
 
     comfy.utils.set_progress_bar_global_hook(report_progress)
     threading.Thread(target=prompt_worker, args=(prompt_server.prompt_queue, prompt_server), daemon=True).start()

@@ -42,7 +42,7 @@ def make_adoption(conditions, result, is_guest):
     data = mock.Mock(job=job, results=sent, adoptable={"upscale"})
     placement = Placement("attic", (), frozenset({"upscale"}), keeps_loaders=True)
     tracer = mock.Mock(variables=usage.OwnVariables())
-    return OutputAdoption(mock.Mock(), tracer, data, placement, "")
+    return OutputAdoption(mock.Mock(), tracer, data, placement, "prompt", "")
 
 
 class GuestsResult(unittest.TestCase):
