@@ -38,7 +38,7 @@ class EarlyInputs:
         return self._dispatcher.query(lambda state: state.held)
 
     def find_result(self, node: str, inputs: Inputs) -> Outputs | None:
-        """Returns the outputs of a running prompt's node if it has run early with the same inputs."""
+        """Returns the outputs of a running prompt's node if it has run early or in an earlier prompt."""
         held = self._held.get(self._running.plan.digests.get(node, ""))
         return held.outputs if held is not None and local.is_current(held, self._running.prompt[node], inputs) else None
 

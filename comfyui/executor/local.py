@@ -39,8 +39,10 @@ class Unavailable(Exception):
 def is_current(held: Held, node: graph.Node, inputs: Inputs) -> bool:
     """Returns whether a node that ran early would compute the same at its turn.
 
-    That requires the same models, data and files.
+    That requires the same models, data and files. The core has checked a reused result.
     """
+    if held.is_reused:
+        return True
     if held.inputs is None or not all(_is_same(held.inputs.get(name), inputs.get(name)) for name in node["inputs"]):
         return False
     return held.stamps == files.stamp(node)
@@ -56,7 +58,8 @@ def make_held(outputs: Outputs, needed: Collection[int]) -> Held:
     for socket in needed:
         with contextlib.suppress(Exception):  # ComfyUI reports the error when a node reads that value.
             plain[socket] = [dict(value) if _is_lazy_mapping(value) else value for value in outputs[socket]]
-    return Held(plain, find_data_sockets(plain))
+    sockets = find_data_sockets(plain)
+    return Held(plain, sockets, data_bytes=values.count_bytes(plain) if len(sockets) == len(plain) else None)
 
 
 def _is_lazy_mapping(value: Any) -> bool:

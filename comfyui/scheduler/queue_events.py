@@ -10,6 +10,7 @@ import dataclasses
 from ..prompts.plan import Mode, Plan
 from . import events
 from .actions import KeepModels
+from .placement import reuse
 from .queued import INSTANT_SECONDS
 from .retries import backoffs
 from .retries.backoffs import Attempt
@@ -123,6 +124,7 @@ def read_queue(state: State, event: events.QueueRead) -> None:
         if (reference := state.proofs.reference) is not None:  # A check may repeat it.
             needed.update(reference.item.plan.digests[node] for node in reference.item.plan.input_sockets)
         state.held = {digest: outputs for digest, outputs in state.held.items() if digest in needed}
+    reuse.offer(state, [*state.window, *filter(None, [state.preview])])
     if not state.window and not state.running:
         state.notes.end_queue()
 

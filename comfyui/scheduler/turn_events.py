@@ -8,7 +8,7 @@ from __future__ import annotations
 from ..prompts import graph
 from . import events, recording
 from .actions import Choice, ComputeInputs
-from .placement import explanations, inputs, partners, route_events, situations, waiting
+from .placement import explanations, inputs, partners, reuse, route_events, situations, waiting
 from .placement.routes import Cause, Engine, name_place
 from .queued import EVERY_GPU, INSTANT_SECONDS, Queued, Running
 from .reasons import Reason
@@ -29,6 +29,7 @@ def empty_cache(state: State, event: events.CacheEmptied) -> None:
     """
     state.proofs.reference = None  # Its models may be gone.
     state.held = {}
+    state.earlier_results = []
     if not event.is_partial:
         state.own_models = Loaded()
         state.origins.cached.clear()
@@ -51,6 +52,8 @@ def begin(state: State, event: events.PromptBegan) -> None:
     state.running.is_new_workflow = state.latest is None or state.latest.plan.kind != item.plan.kind
     if state.latest is not None:
         state.running.is_repetition = item.plan.sampler_digests <= state.latest.plan.sampler_digests
+        state.running.expects_cache_hit = state.running.is_repetition and item.plan.sampler_digests <= state.held.keys()
+    state.has_seemed_last = state.records.has_waited(item.id) and not event.queue_length
     follows_at_once = state.now - state.last_prompt_end <= INSTANT_SECONDS and not state.records.has_waited(item.id)
     is_alone = not event.queue_length and not state.running.is_new_workflow
     state.is_instant = follows_at_once and is_alone and situations.is_automatic(state, item)
@@ -59,6 +62,7 @@ def begin(state: State, event: events.PromptBegan) -> None:
     for job in state.list_computing_jobs():
         state.forecast.review_speed(state.now, job.plan, job.gpu, job.pace)
     state.window = [other for other in state.window if other.prompt is not item.prompt]
+    reuse.forget_outdated(state, item)
     route_events.begin(state, state.running, event.route)
     checks.cancel_unwanted(state)
     ownership.update(state)
@@ -266,6 +270,8 @@ def end(state: State, running: Running, event: events.PromptEnded) -> None:
     partners.drop_jobs(state, running, "its prompt has ended")
     _learn_times(state, running, event)
     route_learning.learn(state, running, event)
+    if event.is_success:
+        reuse.keep(state, item)
     if not event.is_success:
         inputs.forget_failing_classes(state, plan)
     if running.job is not None:

@@ -137,6 +137,9 @@ class Origins:
         self._known.add(origin)
         self.has_changed = True
 
+    def forget(self, digest: str) -> None:
+        self.has_changed |= self._by_sampling.pop(digest[:DIGEST_CHARACTERS], None) is not None
+
     def note_cached(self, digest: str, origin: Origin, members: set[str]) -> None:
         self.cached[digest] = origin
         self.cached_members = {key: gpus for key, gpus in self.cached_members.items() if key in self.cached}

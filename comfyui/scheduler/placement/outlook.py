@@ -15,7 +15,7 @@ from ..state import State
 from ..timing.forecast import HERE, Cost
 from ..timing.pace import Loaded
 from ..workers.job import Job
-from . import schedule
+from . import schedule, situations
 from .schedule import Entry, Schedule, Slot, Underway
 
 
@@ -56,9 +56,23 @@ def _make_entries(state: State, slots: Collection[str], needs_inputs: bool) -> l
         if job is not None or not is_free:
             costs = {gpu: cost for gpu, cost in entry.costs.items() if is_free and job is not None and gpu != job.gpu}
             entry = entry._replace(costs=costs, job=_describe_job(state, job))
+        if item is state.window[-1] and (gain := _forecast_shared_gain(state, item)):
+            entry = entry._replace(local_cost=Cost(*(max(0.0, seconds - gain) for seconds in entry.local_cost)))
         entries.append(entry)
         sampled |= digests
     return entries
+
+
+def _forecast_shared_gain(state: State, item: Queued) -> float:
+    """Returns the seconds that idle GPUs would save the window's last prompt by sharing its steps."""
+    if len(state.window) < state.queue_length or len(state.window) == 1 and state.has_seemed_last:
+        return 0.0
+    situation = situations.describe(state, item)
+    sharing = situation.sharing
+    here = situation.options[HERE].timing
+    if sharing is None or here is None or sharing.cold_gpu or situation.pin is not None:
+        return 0.0
+    return here.seconds - sharing.timing.seconds
 
 
 def _make_entry(state: State, plan: Plan, gpus: Collection[str]) -> Entry:

@@ -33,6 +33,8 @@ def decide(state: State, running: Running, event: events.PlacementAsked) -> None
     if placement is not None and running.restart_obstacle and not placement.keeps_loaders:
         route_events.give_up(state, running, running.restart_obstacle)
         placement = None
+    if placement is not None and placement.keeps_loaders:  # Its job has won against its team, whose GPUs are now free.
+        running.route = dataclasses.replace(running.route, team=None, shared_seconds=0.0)
     divisions = running.route.divisions if can_move and placement is None else ()
     kept_files = _choose_kept_files(state, plan, event)
     state.outbox.add(Placed(placement, running.route, kept_files, divisions))

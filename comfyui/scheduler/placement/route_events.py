@@ -21,7 +21,7 @@ from ..timing.estimates import TOGETHER
 from ..timing.forecast import HERE
 from ..timing.pace import Change, Loaded
 from ..workers import jobs
-from . import origins, pins, routes, situations
+from . import origins, pins, reuse, routes, situations
 from .routes import Cause, Engine, Route, Situation
 
 # A prompt's route waits at most so long for each of these.
@@ -67,6 +67,7 @@ def choose(state: State, event: events.RouteAsked) -> None:
         return
     for gpu in state.household.others if item.plan.needs_guest else ():  # A backoff could only fail this prompt.
         state.backoffs.forget(backoffs.identify_direct(item.plan, gpu))
+    reuse.offer(state, [item])
     subject = situations.find_subject(state, item)
     request_age = route_times.request_estimates(state, item, subject, is_at_turn=True) if subject else math.inf
     waiting = state.routing.count_waiting(state.now, event.queue_length)

@@ -15,7 +15,7 @@ from ..timing import route_times
 from ..timing.estimates import TOGETHER, Estimates, Subject
 from ..timing.forecast import HERE
 from ..workers.job import Purpose
-from . import filters, origins, pins, routes, teams
+from . import filters, idle_gpus, origins, pins, routes, teams
 from .routes import Cause, Engine, Option, Pin, Route, Sampler, Situation
 
 
@@ -69,7 +69,7 @@ def describe(state: State, item: Queued, waiting: int = 0, is_at_turn: bool = Fa
         pin = None
     exceeds_ram = estimates.exceeds_ram and not state.forecast.has_run_at(plan, HERE)
     allows_single_images = state.settings.shares_images is not False
-    may_share = allows_single_images and not need and not waiting and not has_waited
+    may_share = allows_single_images and not need and idle_gpus.may_share(state, item, waiting, has_waited)
     return Situation(
         options=by_place,
         pin=pin,

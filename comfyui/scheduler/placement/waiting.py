@@ -27,7 +27,7 @@ def start_missing_job(state: State, running: Running) -> None:
     item = running.item
     plan = item.plan
     is_unserved = plan.mode is Mode.OTHER_PCS and not state.has_job(item) and not running.is_repetition
-    if not is_unserved or running.route.gpu or not state.records.has_waited(item.id):
+    if not is_unserved or running.route.gpu or running.route.team or not state.records.has_waited(item.id):
         return
     if not state.settings.samples_ahead or not state.is_eligible(item) or state.has_slow_adoption(plan):
         return
@@ -101,6 +101,8 @@ def _find_wait_obstacle(state: State, running: Running, job: Job, max_wait: floa
     if stalls.has_stalled(state, job):
         return stalls.describe(job.gpu)
     saved_seconds = _count_saved_seconds(state, running)
+    if job.purpose is not Purpose.GUESS:  # GUESS_WAIT already leaves a margin for shared steps.
+        saved_seconds -= _count_shared_gain(running)
     if not schedule.is_worth_waiting(saved_seconds, _forecast_wait(state, job), max_wait):
         return Reason.JOB_TOO_LATE(gpu=job.gpu)
     waited_seconds = running.waited_seconds if running.is_placed else state.now - running.began
@@ -114,6 +116,13 @@ def _count_saved_seconds(state: State, running: Running) -> float:
         return state.forecast.seconds(plan, gpu)
     local_seconds = state.forecast.seconds(plan, HERE, state.own_models.compare(Loaded.of(plan)))
     return local_seconds - state.forecast.adoption_seconds(plan)
+
+
+def _count_shared_gain(running: Running) -> float:
+    """Returns the seconds that a team would save the running prompt if it did without its job."""
+    route = running.route
+    is_timed = route.team is not None and route.shared_seconds and HERE in route.times
+    return route.times[HERE].seconds - route.shared_seconds if is_timed else 0.0
 
 
 def _forecast_wait(state: State, job: Job) -> float:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 
+from ...prompts import graph
 from ...prompts.plan import Mode
 from ...sentences import join_gpus
 from .. import events
@@ -45,13 +46,26 @@ def note_sampling(state: State, running: Running, event: events.SamplingEnded) -
     is_chosen = running.route.cause is Cause.CHOICE and running.route.place == event.place
     is_automatic = situations.is_automatic(state, item)
     has_returned = known is None or known == origin or team is not None and known.key == origin.key
-    if has_returned or is_run_on or is_chosen or not is_automatic and not item.run_on:
+    if _has_hidden_input(running, event.node):
+        state.origins.forget(digest)
+    elif has_returned or is_run_on or is_chosen or not is_automatic and not item.run_on:
         state.origins.record(digest, origin)
     elif known is not None and is_automatic and not running.route.warning:
         running.route = dataclasses.replace(running.route, warning=_describe_deviation(known, origin))
         state.notes.report(running.route.warning)
     if not is_run_on:  # Run on has its own keys in ComfyUI's cache.
         state.origins.note_cached(digest, origin, running.members.get(event.node, set()))
+
+
+def _has_hidden_input(running: Running, sampler: str) -> bool:
+    """Returns whether a repetition has sampled again, because a pack's node gives it a new value, such as a seed.
+
+    Its digest then names no image, so it must not fix the route of the next such prompt.
+    """
+    item = running.item
+    kinds = (item.plan.classes[node] for node in graph.ancestors(item.prompt, [sampler]))
+    is_repeated = running.expects_cache_hit and not item.run_on and sampler not in item.input_digests
+    return is_repeated and any(kind.may_change and not kind.is_pure for kind in kinds)
 
 
 def _describe_deviation(known: origins.Origin, origin: origins.Origin) -> str:

@@ -128,12 +128,12 @@ class Tokens(unittest.TestCase):
             self.start(*[1] * count)
             self.assertEqual(self.list_shares(GUIDED), expected)
 
-    def test_a_guest_a_unet_and_a_queue_get_no_tokens(self):
+    def test_a_guest_a_unet_and_a_queue_without_idle_gpus_get_no_tokens(self):
         self.start(1, 1, is_local=False)
         self.assertIsNone(self.run_image(FLUX))
         self.start(1, 1)
         self.assertIsNone(self.run_image(FLUX._replace(has_tokens=False)))
-        self.world.run_queue([Prompt(f"queued {number}", FLUX) for number in range(5)])
+        self.world.run_queue([Prompt(f"queued {number}", FLUX) for number in range(4)])
         self.assertNotIn(Purpose.ROWS, self.list_purposes())
 
     def test_without_the_setting_only_equal_gpus_divide_a_video(self):

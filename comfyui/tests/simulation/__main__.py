@@ -60,13 +60,19 @@ def run_evenings(figures, seeds, variant):
 
 def run_trace(figures, seeds, variant):
     public_trace = import_simulation("public_trace")
-    print(f"{len(seeds)} evenings from the shares of a public trace, on two equal PCs")
+    models = (public_trace.SDXL, public_trace.KLEIN)
     results = []
-    for model, limit in ((public_trace.SDXL, 0.95), (public_trace.KLEIN, 1.03)):
-        waits = public_trace.compare(seeds, model, variant)
-        results.append(report(f"{model.name}: total wait / the dispatcher's", waits.to_dispatcher, limit))
-        report(f"{model.name}: total wait / ComfyUI's alone", waits.to_alone)
-        report(f"{model.name}: worst Run / ComfyUI's alone", waits.worst_to_alone)
+    for title, is_one_pc, played, limits in (
+        ("on two equal PCs", False, models, (0.95, 1.03)),
+        ("in one PC, whose processes share no file cache", True, models, (0.95, 0.95)),
+        ("in one PC with a file cache", True, map(public_trace.add_file_cache, models), (0.88, 0.90)),
+    ):
+        print(f"{len(seeds)} evenings from the shares of a public trace, {title}")
+        for model, limit in zip(played, limits):
+            waits = public_trace.compare(seeds, model, variant, is_one_pc)
+            results.append(report(f"{model.name}: total wait / the dispatcher's", waits.to_dispatcher, limit))
+            report(f"{model.name}: total wait / ComfyUI's alone", waits.to_alone)
+            report(f"{model.name}: worst Run / ComfyUI's alone", waits.worst_to_alone)
     return results
 
 

@@ -159,7 +159,7 @@ class Executor:
         self._note(is_substituted=bool(job or placement))
         self._begin_sampling()
         digest = item.plan.digests.get(SAMPLER)
-        if digest in self._cache and not item.run_on:
+        if digest in self._cache and not item.run_on and not find_prompt(item).has_drawn_seed:
             self._note(has_run_sampler=False)
             place, self.teams[item.id] = self._cache[digest]
             return place

@@ -30,6 +30,7 @@ class Model(NamedTuple):
     head_seconds: float = 0.2
     tail_seconds: float = 0.4
     load_seconds: float = 3.0
+    read_seconds: float = 0.0  # The file cache saves later processes in ComfyUI's PC this part of a load.
     copy_seconds: float = 0.0  # For another GPU's first job.
     forwards_per_step: int = 1  # It is 2 with guidance, which two GPUs can share.
     has_tokens: bool = False  # Its file is that of a transformer.
@@ -46,6 +47,7 @@ class Prompt(NamedTuple):
     megapixels: float = 1.0
     has_sound: bool = False  # Only ComfyUI can read that sound.
     has_showing_sampler: bool = False  # A worker may refuse such a sampler.
+    has_drawn_seed: bool = False  # A pack's node draws the seed at each turn, so all such prompts look equal.
     run_on: str = ""
 
 

@@ -14,7 +14,7 @@ from comfyui.scheduler.timing.estimates import TOGETHER
 from comfyui.scheduler.timing.forecast import HERE
 from comfyui.scheduler.workers.job import Purpose
 
-from .workflows import SAMPLER
+from .workflows import SAMPLER, find_prompt
 
 # Each of these events gets exactly one such reply. A missing one would raise an error in ComfyUI's thread.
 QUESTIONS = {
@@ -104,7 +104,7 @@ class Invariants:
             require(set(team.list_gpus()) < set(entry["gpus"]), f"the history of {item.id} names its whole team")
         require(named == place, f"the history of {item.id} names the GPU that has sampled it")
         digest = item.plan.digests[SAMPLER]
-        if self._is_chosen:
+        if self._is_chosen or find_prompt(item).has_drawn_seed:
             self._images.pop(digest, None)
         elif not history["warning"]:
             is_repeated = self._images.setdefault(digest, (place, team)) == (place, team)

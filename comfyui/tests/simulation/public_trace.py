@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Evenings on two equal PCs, drawn from the shares of Alibaba's public trace GenTD26 (github.com/alibaba/clusterdata).
+"""Evenings on two equal GPUs, drawn from the shares of Alibaba's public trace GenTD26 (github.com/alibaba/clusterdata).
 
 The shares are those of its 559 sessions with 10 to 100 requests. A pause of 30 minutes ends a session. The trace is
 of a hosted service, so each request's images become a queue here. All properties of a Run are drawn independently.
@@ -29,7 +29,13 @@ EDIT_SECONDS = 5.0  # From an edit to its Run. This is an assumption.
 
 # These are the times of the simulated RTX 3060 in `bench evening`, with a disk of 2 GB/s. The tail includes saving.
 SDXL = Model("SDXL", 20, step_seconds=0.66, head_seconds=0.03, tail_seconds=0.85, load_seconds=5.0, forwards_per_step=2)
-KLEIN = Model("klein", 4, step_seconds=1.72, head_seconds=0.2, tail_seconds=0.85, load_seconds=2.7)
+KLEIN = Model("klein", 4, step_seconds=1.72, head_seconds=0.2, tail_seconds=0.85, load_seconds=2.7, has_tokens=True)
+READ_SECONDS = {SDXL.name: 3.5, KLEIN.name: 2.0}  # That disk needs this part of each load for 6.9 GB and for 4.1 GB.
+
+
+def add_file_cache(model):
+    """Returns a model whose file is read only once in each PC. Otherwise each process pays for its own read."""
+    return model._replace(read_seconds=READ_SECONDS[model.name])
 
 
 class Waits(NamedTuple):
@@ -59,10 +65,10 @@ def _draw_pause(draws):
     return min(max(seconds, EDIT_SECONDS), 600.0)  # A longer pause is a break.
 
 
-def draw_evening(seed, model, variant="default"):
-    """Returns two equal PCs with an evening. Each change of the checkpoint picks a new one, with or without a LoRA."""
+def draw_evening(seed, model, variant="default", is_one_pc=False):
+    """Returns two equal GPUs with an evening. Each change of the checkpoint picks a new one, with or without a LoRA."""
     draws = random.Random(f"trace {seed}")
-    household = Household([GPU(OWN_GPU), GPU("attic", is_local=False)], settings=VARIANTS[variant], seed=seed)
+    household = Household([GPU(OWN_GPU), GPU("attic", is_local=is_one_pc)], settings=VARIANTS[variant], seed=seed)
     workflow = Prompt("", model)
     for number in range(RUNS):
         if number == 0 or draws.random() < CHECKPOINT_SHARE:
@@ -90,11 +96,11 @@ def play(household):
     return waits
 
 
-def compare(seeds, model, variant="default"):
+def compare(seeds, model, variant="default", is_one_pc=False):
     """Returns the waits of all evenings together."""
     waits = Waits([], [], [])
     for seed in seeds:
-        household = draw_evening(seed, model, variant)
+        household = draw_evening(seed, model, variant, is_one_pc)
         waits.own.extend(play(household))
         waits.dispatcher.extend(baselines.run_dispatcher(household))
         waits.alone.extend(baselines.run_alone(household))

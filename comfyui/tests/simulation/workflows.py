@@ -43,6 +43,9 @@ def make_nodes(prompt):
     if prompt.lora_strength:
         inputs = {"lora_name": "style.safetensors", "strength_model": prompt.lora_strength}
         nodes["lora"] = prompts.node("LoraLoaderModelOnly", model=["model", 0], **inputs)
+    if prompt.has_drawn_seed:
+        nodes["seed"] = prompts.node("OtherSeed", seed=-1)
+        nodes[SAMPLER]["inputs"]["seed"] = ["seed", 0]
     if prompt.has_showing_sampler:
         nodes[SAMPLER]["class_type"] = "ShowingSampler"
     if prompt.text == PACK_TEXT:

@@ -82,6 +82,7 @@ class World:
         self.loads = collections.Counter()  # By GPU.
         self.loaded = {}  # By GPU: the process that holds a model there, and that model.
         self._copied_at = {}  # By GPU and model.
+        self._read_at = {}  # By model: the time at which the file cache of ComfyUI's PC has its file.
         # The coordinator knows only these.
         self._rated_slowdowns = {gpu.name: gpu.slowdown * household.forecast_error for gpu in household.gpus}
         self._plans = Plans()
@@ -222,7 +223,10 @@ class World:
             return 0.0
         self.loaded.pop(gpu.name, None)
         self._copied_at.setdefault((gpu.name, model), self.now + model.copy_seconds)
-        return self._find_copy_seconds(gpu, model) + model.load_seconds
+        if not gpu.is_local:
+            return self._find_copy_seconds(gpu, model) + model.load_seconds
+        read_at = self._read_at.setdefault(model, self.now + model.read_seconds)
+        return max(0.0, read_at - self.now) + model.load_seconds - model.read_seconds
 
     def end_load(self, gpu, process, model):
         self.loads[gpu.name] += self.loaded.get(gpu.name) != (process, model)
