@@ -61,11 +61,12 @@ func run(ctx context.Context, args []string) error {
 	flags.StringVar(&o.ComfyUI, "comfyui", "", "gpu, household, evening: `folder` of the ComfyUI to compare with; -python must be its Python")
 	flags.StringVar(&o.Images, "images", "", "quality: glob `pattern` of the images for the published transformers, instead of four from the repository")
 	flags.StringVar(&o.Logs, "logs", "", "evening: `folder` in which to keep the logs")
-	flags.StringVar(&o.Packs, "packs", "", "evening: `folder` whose subfolders are installed as node packs in the sections mixed-*, unchanged-*, queue-*, route-* and single-*; -python must have their requirements")
+	flags.StringVar(&o.Packs, "packs", "", "evening: `folder` whose subfolders are installed as node packs in the sections of scripts, and in unchanged-*, queue-*, route-* and single-*; -python must have their requirements")
+	flags.StringVar(&o.Script, "script", "", "evening: `file` that the sections script-* play, or trace-N for a random script with the seed N")
 	flags.IntVar(&o.PCs, "pcs", 0, "evening: measure only this `number` of PCs, 1 or 2, instead of comparing both")
 	flags.IntVar(&o.Ring, "ring", 3, "gpu: `slots` of the ring")
 	flags.BoolVar(&o.Page, "page", false, "record the figures of complete sections with 9 or more rounds in "+figures.DataFile)
-	flags.BoolVar(&o.Small, "small", false, "gpu: a small model, to try the program itself")
+	flags.BoolVar(&o.Small, "small", false, "gpu: a small model, to try the program itself; evening: four steps and no baselines, to try a script")
 	selected, named := suites[0], suites[1:]
 	for _, s := range named {
 		if len(args) > 0 && args[0] == s.name {
@@ -120,7 +121,7 @@ func runSuite(ctx context.Context, o *harness.Options, selected suite) error {
 			err = fmt.Errorf("%s: %w", s.Name, err)
 			r.Note("failed: %v", err)
 			failed = append(failed, err)
-		} else if o.Page && o.Rounds >= 9 && o.Parts.String() == "" && !o.Small && o.PCs == 0 && len(r.Rows) > 0 {
+		} else if o.Page && o.Rounds >= 9 && o.Parts.String() == "" && !o.Small && o.PCs == 0 && o.Script == "" && len(r.Rows) > 0 {
 			hardware := cmp.Or(r.GPU, describeCPU()) + describeTorch(ctx, o.Python)
 			if o.Packs != "" {
 				hardware += ", with node packs"

@@ -99,6 +99,25 @@ def save(path: Path, tensors: Tensors, is_sparse: bool) -> None:
     os.utime(path, (time.time() - 3600,) * 2)  # agents take a new file with holes for an unfinished download
 
 
+def save_gguf(path: Path, tensors: Tensors) -> None:
+    """Writes a FLUX model with its matrices in Q8_0. All values are holes. It needs the library of ComfyUI-GGUF."""
+    gguf = importlib.import_module("gguf")
+    path.parent.mkdir(parents=True, exist_ok=True)
+    writer = gguf.GGUFWriter(path, "flux")
+    size = 0
+    for name, t in tensors.items():
+        kind = gguf.GGMLQuantizationType.Q8_0 if t.ndim == 2 else gguf.GGMLQuantizationType.F32
+        byte_shape = gguf.quant_shape_to_byte_shape(t.shape, kind)
+        writer.add_tensor_info(name, byte_shape, importlib.import_module("numpy").uint8, math.prod(byte_shape), kind)
+        size += writer.ggml_pad(math.prod(byte_shape), writer.data_alignment)
+    writer.write_header_to_file()
+    writer.write_kv_data_to_file()
+    writer.write_ti_data_to_file()
+    writer.close()
+    os.truncate(path, writer.ggml_pad(path.stat().st_size, writer.data_alignment) + size)
+    os.utime(path, (time.time() - 3600,) * 2)
+
+
 def quantise(tensors: Tensors, pattern: str, scale_name: str) -> list[str]:
     """Replaces the matching matrices with scaled fp8, and returns the names of their layers."""
     layers = [name.removesuffix(".weight") for name, t in tensors.items() if t.ndim == 2 and re.search(pattern, name)]
@@ -193,13 +212,31 @@ def build_sdxl_lora() -> Tensors:
     }
 
 
-def build_klein() -> Tensors:
+def build_clip_vision() -> Tensors:
+    return list_tensors(comfy.clip_model.CLIPVisionModelProjection(read_config("clip_vision_config_h.json"), **EMPTY))
+
+
+def build_ipadapter() -> Tensors:
+    """Returns the projection of SDXL's IPAdapter, with only one of its 70 layers. The simulated UNet calls none."""
+    shapes = {
+        "image_proj.proj.weight": (8192, 1024), "image_proj.proj.bias": (8192,),
+        "image_proj.norm.weight": (2048,), "image_proj.norm.bias": (2048,),
+        "ip_adapter.1.to_k_ip.weight": (640, 2048), "ip_adapter.1.to_v_ip.weight": (640, 2048),
+    }  # fmt: skip
+    return {name: blank(*shape) for name, shape in shapes.items()}
+
+
+def list_klein_tensors() -> Tensors:
     model = comfy.ldm.flux.model.Flux(
         in_channels=128, out_channels=128, vec_in_dim=None, context_in_dim=7680, hidden_size=3072, mlp_ratio=3.0,
         num_heads=24, depth=5, depth_single_blocks=20, axes_dim=[32] * 4, theta=2000, patch_size=1, qkv_bias=False,
         guidance_embed=False, txt_ids_dims=[3], global_modulation=True, mlp_silu_act=True, ops_bias=False, **EMPTY,
     )  # fmt: skip
-    tensors = {name.replace("_norm.weight", "_norm.scale"): t for name, t in list_tensors(model, dtype=BF16).items()}
+    return {name.replace("_norm.weight", "_norm.scale"): t for name, t in list_tensors(model, dtype=BF16).items()}
+
+
+def build_klein() -> Tensors:
+    tensors = list_klein_tensors()
     layers = quantise(tensors, "_blocks", "weight_scale")
     tensors.update({layer + ".input_scale": torch.tensor(0.1) for layer in layers})
     formats = {"format_version": "1.0", "layers": {layer: {"format": "float8_e4m3fn"} for layer in layers}}
@@ -336,6 +373,8 @@ BUILDERS = {
     "checkpoints/ltx-2-12-blocks-fp8": lambda: build_ltx(12),
     "checkpoints/ltx-2-19b-fp8": lambda: build_ltx(48),
     "checkpoints/sd_xl_base_1.0": build_sdxl,
+    "clip_vision/clip_vit_h": build_clip_vision,
+    "diffusion_models/flux-2-klein-4b-Q8_0": list_klein_tensors,
     "diffusion_models/flux-2-klein-4b-fp8": build_klein,
     "diffusion_models/flux1-dev-fp8": build_flux,
     "diffusion_models/qwen_image_fp8": lambda: to_scaled_fp8(list_qwen_image_tensors(), "^transformer_blocks"),
@@ -343,6 +382,7 @@ BUILDERS = {
     "diffusion_models/wan2.2_t2v_high_noise_14B_fp8_scaled": build_wan,
     "diffusion_models/wan2.2_t2v_low_noise_14B_fp8_scaled": build_wan,
     "diffusion_models/z_image_turbo_bf16": build_z_image,
+    "ipadapter/ip-adapter_sdxl_vit-h": build_ipadapter,
     "latent_upscale_models/ltx-2-spatial-upscaler-x2": build_ltx_upscaler,
     "loras/qwen_image_lightning_8steps": build_qwen_image_lora,
     "loras/sdxl_style": build_sdxl_lora,
@@ -361,4 +401,8 @@ BUILDERS = {
 
 if __name__ == "__main__":
     for wanted in FILES:
-        save(Path(FOLDER, wanted + ".safetensors"), BUILDERS[wanted.partition("-variant")[0]](), DENSITY == "sparse")
+        built = BUILDERS[wanted.partition("-variant")[0]]()
+        if "-Q8_0" in wanted:
+            save_gguf(Path(FOLDER, wanted + ".gguf"), built)
+        else:
+            save(Path(FOLDER, wanted + ".safetensors"), built, DENSITY == "sparse")

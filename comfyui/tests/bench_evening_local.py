@@ -36,6 +36,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
+import comfy.clip_vision
 import comfy.model_management
 import comfy.model_patcher
 import comfy.sd
@@ -57,7 +58,7 @@ NODE_CLASS_MAPPINGS: dict[str, Any] = {}
 
 LOADERS = (
     "CheckpointLoaderSimple", "UNETLoader", "CLIPLoader", "DualCLIPLoader", "VAELoader",
-    "LTXAVTextEncoderLoader", "LTXVAudioVAELoader", "LatentUpscaleModelLoader",
+    "LTXAVTextEncoderLoader", "LTXVAudioVAELoader", "LatentUpscaleModelLoader", "CLIPVisionLoader",
 )  # fmt: skip
 QUANTISATION_SUFFIXES = ("scaled_fp8", ".scale_weight", ".weight_scale", ".weight_scale_2", ".input_scale")
 DIFFUSION_PREFIX = "model.diffusion_model."  # in a checkpoint
@@ -262,6 +263,16 @@ def load_parts(gpu: GPU, original: Any, path: str, *args: Any, **kwargs: Any) ->
     return run_loader(gpu, original, path, *args, **kwargs)
 
 
+def load_gguf(gpu: GPU, original: Any, tensors: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
+    """Turns the model of a pack's GGUF loader into a stand-in. Dequantising its weights costs nothing."""
+    if loading.is_in_loader or not any(hasattr(t, "tensor_type") for t in tensors.values()):
+        return original(tensors, *args, **kwargs)
+    size = sum(t.untyped_storage().nbytes() for t in tensors.values())
+    loading.files = (ModelFile(f"a GGUF file of {size} bytes", size, 0),)
+    zeros = {name: torch.zeros(()).expand(t.shape) for name, t in tensors.items()}
+    return run_loader(gpu, lambda: [original(zeros)])[0]
+
+
 def read_file(
     gpu: GPU, original: Any, ckpt: str, safe_load: Any = False, device: Any = None, return_metadata: bool = False
 ) -> Any:
@@ -328,7 +339,9 @@ def install() -> None:
         loader = nodes.NODE_CLASS_MAPPINGS[name]
         wrap(loader, "execute" if hasattr(loader, "execute") else loader.FUNCTION, functools.partial(run_loader, gpu))
     wrap(comfy.sd, "load_checkpoint_guess_config", functools.partial(load_parts, gpu))
-    wrap(comfy.utils, "load_torch_file", functools.partial(read_file, gpu))
+    wrap(comfy.sd, "load_diffusion_model_state_dict", functools.partial(load_gguf, gpu))
+    for module in (comfy.utils, comfy.clip_vision):
+        wrap(module, "load_torch_file", functools.partial(read_file, gpu))
     wrap(comfy.model_management, "get_total_memory", functools.partial(get_total_memory, gpu))
     wrap(torch.nn.Module, "load_state_dict", copy_weights)
     wrap(comfy.model_patcher.ModelPatcher, "load", functools.partial(load_to_device, gpu))

@@ -129,7 +129,11 @@ func provideSparseFiles(ctx context.Context, o *harness.Options, files []modelFi
 // linkModelFiles puts files of the folder source into the base directory of a ComfyUI, unless they are there.
 func linkModelFiles(base, source string, files []modelFile) error {
 	for _, file := range files {
-		err := os.Symlink(file.pathIn(source), file.pathIn(filepath.Join(base, "models")))
+		link := file.pathIn(filepath.Join(base, "models"))
+		if err := os.MkdirAll(filepath.Dir(link), 0o700); err != nil {
+			return err
+		}
+		err := os.Symlink(file.pathIn(source), link)
 		if err != nil && !errors.Is(err, os.ErrExist) {
 			return err
 		}

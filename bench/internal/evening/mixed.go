@@ -4,6 +4,7 @@
 package evening
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -48,7 +49,7 @@ func mixedHouseholds() []mixedHousehold {
 		alternative: simulatedPC{rtx4090}, alternativeTitle: "desktop", maxToAlternative: 1.1,
 	}, {
 		name: "one-pc", title: "two equal GPUs in one PC", pcs: []simulatedPC{equal},
-		alternative: equal, alternativeTitle: "dispatcher", maxToAlternative: 0.8,
+		alternative: equal, alternativeTitle: "dispatcher", maxToAlternative: 0.7,
 	}, {
 		name: "two-pcs", title: "two equal PCs", pcs: []simulatedPC{{rtx3060}, {rtx3060}},
 		alternative: equal, alternativeTitle: "dispatcher", maxToAlternative: 0.8,
@@ -74,7 +75,7 @@ func (m mixedHousehold) listBaselines() []simulatedPC {
 // mixedScene is a household whose user presses Run at a fixed time after each edit.
 type mixedScene struct {
 	mixedHousehold
-	script []scriptStep
+	script string // a name for loadScript, or "" for the one of -script
 	lead   time.Duration
 }
 
@@ -89,12 +90,22 @@ func mixedSections() []harness.Section {
 				setup.title += ", Run at once"
 				setup.maxToAlternative = 0
 			}
-			all = append(all, mixedScene{setup, mixedScript(), lead}.makeSection("the script mixed: "))
+			all = append(all, mixedScene{setup, "mixed", lead}.makeSection("the script mixed: "))
 		}
 	}
 	for _, setup := range awkwardHouseholds() {
 		setup.name = "awkward-" + setup.name
-		all = append(all, mixedScene{setup, awkwardScript(), editLead}.makeSection("the script awkward: "))
+		all = append(all, mixedScene{setup, "awkward", editLead}.makeSection("the script awkward: "))
+	}
+	onePC, twoPCs := mixedHouseholds()[1], mixedHouseholds()[2]
+	for _, each := range []struct {
+		script string
+		setup  mixedHousehold
+		target float64
+	}{{"distilled", onePC, 0.78}, {"packs", onePC, 0.75}, {"packs", twoPCs, 0.85}, {"", onePC, 0}, {"", twoPCs, 0}} {
+		name, setup := cmp.Or(each.script, "script"), each.setup
+		setup.name, setup.title, setup.maxToAlternative = name+"-"+setup.name, name+", "+setup.title, each.target
+		all = append(all, mixedScene{setup, each.script, editLead}.makeSection("the evening "))
 	}
 	return all
 }
@@ -106,7 +117,11 @@ func (s mixedScene) makeSection(titlePrefix string) harness.Section {
 // measureMixedBaselines replaces the baselines of all households in the cache.
 func measureMixedBaselines(ctx context.Context, o *harness.Options, r *harness.Report) error {
 	begin := time.Now()
-	baselines, err := newScriptBaselines(ctx, o, expandScript(mixedScript()))
+	runs, err := mixedScene{script: "mixed"}.loadRuns(o)
+	if err != nil {
+		return err
+	}
+	baselines, err := newScriptBaselines(ctx, o, runs)
 	if err != nil {
 		return err
 	}
@@ -132,25 +147,56 @@ func measureMixedBaselines(ctx context.Context, o *harness.Options, r *harness.R
 	return nil
 }
 
-// measure provides the baselines, and plays the script with distorch.
-func (s mixedScene) measure(ctx context.Context, o *harness.Options, r *harness.Report) (err error) {
+// errNoInput is the cause of a section's error if only a flag is missing. A run without -only skips that section.
+var errNoInput = errors.New("this section needs a further flag")
+
+// loadRuns returns the Runs of the scene's script.
+func (s mixedScene) loadRuns(o *harness.Options) ([]scriptRun, error) {
 	if o.PCs != 0 || o.Parts.String() != "" {
-		return errors.New("the script runs only as a whole: leave out -pcs and -parts, and select sections with -only")
+		return nil, errors.New("the script runs only as a whole: leave out -pcs and -parts, and select sections with -only")
 	}
-	begin, runs := time.Now(), expandScript(s.script)
+	name := cmp.Or(s.script, o.Script)
+	if name == "" {
+		return nil, fmt.Errorf("%w: give -script FILE, or -script %sN for a random script", errNoInput, drawnPrefix)
+	}
+	steps, err := loadScript(name)
+	if err != nil {
+		return nil, err
+	}
+	samplingSteps := 0
+	if o.Small {
+		samplingSteps = smallSteps
+	}
+	runs := expandScript(steps, samplingSteps)
+	if o.Packs == "" && slices.ContainsFunc(listPrompts(runs), scriptPrompt.needsPacks) {
+		return nil, fmt.Errorf("%w: the script %s uses node packs, so give their folder with -packs", errNoInput, name)
+	}
+	return runs, nil
+}
+
+// measure provides the baselines, and plays the script with distorch. With -small, it measures no baseline.
+func (s mixedScene) measure(ctx context.Context, o *harness.Options, r *harness.Report) (err error) {
+	begin := time.Now()
+	runs, err := s.loadRuns(o)
+	if errors.Is(err, errNoInput) && o.Only.String() == "" {
+		r.Note("skipped, because %v", err)
+		return nil
+	} else if err != nil {
+		return err
+	}
 	baselines, err := newScriptBaselines(ctx, o, runs)
 	if err != nil {
 		return err
 	}
-	played, err := baselines.provide(ctx, s.listBaselines()...)
-	if err != nil {
-		return err
+	report := mixedReport{Report: r, scene: s, runs: runs}
+	if !o.Small {
+		played, err := baselines.provide(ctx, s.listBaselines()...)
+		if err != nil {
+			return err
+		}
+		report.alone, report.alternative = played[0], played[len(played)-1]
 	}
-	report := mixedReport{Report: r, scene: s, runs: runs, alone: played[0], alternative: played[len(played)-1]}
-	files := listScriptFiles(s.script)
-	if _, err := provideSparseFiles(ctx, o, files); err != nil {
-		return err
-	}
+	files := listScriptFiles(runs)
 	network := ethernet
 	if s.hasWiFi {
 		network = wiFi

@@ -19,7 +19,7 @@ import (
 // TestMixedScript checks that an edit lasts, and that only the upscale repeats a seed.
 func TestMixedScript(t *testing.T) {
 	var got []string
-	for _, run := range expandScript(mixedScript()) {
+	for _, run := range loadRuns(t, "mixed") {
 		graph, line := fmt.Sprint(run.prompts[0].build()), fmt.Sprint(run.pause, " text ", run.prompts[0].text, " seeds")
 		for _, prompt := range run.prompts {
 			line += fmt.Sprint(" ", prompt.seed)
@@ -53,8 +53,8 @@ func TestMixedScript(t *testing.T) {
 }
 
 func TestAGuidanceNodeLastsForOneRun(t *testing.T) {
-	for _, run := range expandScript(awkwardScript()) {
-		graphs := fmt.Sprint(run.prompts[0].build(), run.cancelled.build())
+	for _, run := range loadRuns(t, "awkward") {
+		graphs := fmt.Sprint(buildGraphs(listPrompts([]scriptRun{run})))
 		for class := range guidanceInputs {
 			if has := strings.Contains(graphs, class); has != (class == run.guidance) {
 				t.Errorf("%s: has %s: %v", run.title, class, has)
@@ -65,7 +65,7 @@ func TestAGuidanceNodeLastsForOneRun(t *testing.T) {
 
 func TestEachSizeIsTracedWithOneRowAndWithTwo(t *testing.T) {
 	var got []string
-	for _, p := range listTracingPrompts(expandScript(mixedScript())) {
+	for _, p := range listTracingPrompts(loadRuns(t, "mixed")) {
 		got = append(got, fmt.Sprint(p.isPortrait, p.isUpscaled, p.cfg == 1))
 	}
 	want := []string{"false false false", "false false true", "true false false", "true false true", "true true false", "true true true"}
@@ -75,7 +75,7 @@ func TestEachSizeIsTracedWithOneRowAndWithTwo(t *testing.T) {
 }
 
 func TestCacheSeparatesBaselinesByGPUsAndScript(t *testing.T) {
-	runs, cache := expandScript(mixedScript()), t.TempDir()
+	runs, cache := loadRuns(t, "mixed"), t.TempDir()
 	b := &scriptBaselines{options: &harness.Options{}, runs: runs[:2], cache: cache}
 	if err := writeJSON(b.locateBaseline(simulatedPC{rtx3060}), playedBaseline{Waits: []float64{20, 14}}); err != nil {
 		t.Fatal(err)
@@ -97,7 +97,7 @@ func TestMixedFigures(t *testing.T) {
 		title: "home", alternative: simulatedPC{rtx3060}, alternativeTitle: "dispatcher", maxToAlternative: 0.8,
 	}
 	r := mixedReport{
-		Report: harness.NewReport(io.Discard), scene: mixedScene{mixedHousehold: setup}, runs: expandScript(mixedScript()),
+		Report: harness.NewReport(io.Discard), scene: mixedScene{mixedHousehold: setup}, runs: loadRuns(t, "mixed"),
 		alone: playedBaseline{Waits: []float64{40, 5, 55}}, alternative: playedBaseline{Waits: []float64{40, 5, 35}},
 	}
 	r.reportWaits([]playedRun{{seconds: 44, agentSeconds: 3}, {seconds: 6, routes: []string{"here"}}, {seconds: 10, otherSeconds: 30}})
@@ -111,7 +111,7 @@ func TestMixedFigures(t *testing.T) {
 	for _, want := range []string{
 		"home: total wait ÷ the dispatcher's | 0.750 | ≤ 0.8 | alone 100.0 s, dispatcher 80.0 s, distorch 60.0 s; agents' GPU time 3.0 s; other programs used 0.50 cores",
 		"home: total wait ÷ ComfyUI alone | 0.600 |  | 60.0 s and 100.0 s",
-		"home: worst Run ÷ ComfyUI alone | 1.200 |  | 6.0 s and 5.0 s; second text: here",
+		"home: worst Run ÷ ComfyUI alone | 1.200 | ≤ 1.05 (missed) | 6.0 s and 5.0 s; second text: here",
 		"| ComfyUI 0.90 GB, ComfyUI's child 0.50 GB",
 	} {
 		if !strings.Contains(rows, want) {

@@ -45,7 +45,8 @@ type scriptBaselines struct {
 // newScriptBaselines provides the script's model files and traces.
 func newScriptBaselines(ctx context.Context, o *harness.Options, runs []scriptRun) (b *scriptBaselines, err error) {
 	b = &scriptBaselines{options: o, runs: runs}
-	if b.files, err = provideSparseFiles(ctx, o, scriptWorkload.listFiles()); err != nil {
+	files := slices.Concat(listScriptFiles(runs), listPromptFiles(listTracingPrompts(runs)))
+	if b.files, err = provideSparseFiles(ctx, o, files); err != nil {
 		return nil, err
 	}
 	if b.cache, err = locateCache(o); err != nil {
@@ -78,12 +79,13 @@ func writeJSON(file string, value any) error {
 // traceCalls fills the cache of traces, unless an earlier run has. Tracing would delay a Run by seconds, and a child
 // cannot store its traces.
 func (b *scriptBaselines) traceCalls(ctx context.Context) error {
-	prompts := buildGraphs(listTracingPrompts(b.runs))
+	traced := listTracingPrompts(b.runs)
+	prompts := buildGraphs(traced)
 	marker := b.locate(prompts)
 	if _, err := os.Stat(marker); err == nil {
 		return nil
 	}
-	setup := plainSetup{gpus: simulatedPC{rtx4090}, files: scriptWorkload.listFiles(), standIn: standInSettings{RAM: householdRAM}}
+	setup := plainSetup{gpus: simulatedPC{rtx4090}, files: listPromptFiles(traced), standIn: standInSettings{RAM: householdRAM}}
 	err := withPlainComfyUIs(ctx, b.options, setup, b.files, func(servers []*comfyui.Server) error {
 		return servers[0].Follow(ctx, &comfyui.Timeline{}, prompts)
 	})
@@ -127,7 +129,7 @@ func (b *scriptBaselines) measure(ctx context.Context, setups []simulatedPC) err
 		endLoading := sync.OnceFunc(b.loading.Unlock)
 		group.Go(func() error {
 			defer endLoading()
-			setup := plainSetup{gpus: gpus, files: scriptWorkload.listFiles(), standIn: mixedStandIn}
+			setup := plainSetup{gpus: gpus, files: listScriptFiles(b.runs), standIn: mixedStandIn}
 			return withPlainComfyUIs(ctx, b.options, setup, b.files, func(servers []*comfyui.Server) error {
 				endLoading()
 				waits, err := b.play(ctx, servers)
@@ -145,7 +147,7 @@ func (b *scriptBaselines) measure(ctx context.Context, setups []simulatedPC) err
 func (b *scriptBaselines) play(ctx context.Context, servers []*comfyui.Server) (waits []float64, err error) {
 	for i, run := range b.runs {
 		backoff.Sleep(ctx, plainPause)
-		loads := i == 0 || run.changesCheckpoint
+		loads := i == 0 || run.changesCheckpoint || run.model != b.runs[i-1].model
 		if loads {
 			b.loading.Lock()
 		}

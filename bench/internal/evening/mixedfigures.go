@@ -14,8 +14,8 @@ import (
 	"github.com/distorch/distorch/bench/internal/harness"
 )
 
-// maxWorstRun is the target for each Run's wait ÷ its wait in ComfyUI alone, in scenes without an alternative.
-const maxWorstRun = 1.15
+// maxWorstRun is the target for each Run's wait ÷ its wait in ComfyUI alone.
+const maxWorstRun = 1.05
 
 // routeHistory is the part of ComfyUI's history that names the routes, by prompt id.
 type routeHistory map[string]routeEntry
@@ -61,7 +61,7 @@ func findWorstRun(waits, references []float64) (worst int) {
 	return worst
 }
 
-// mixedReport reports one scene of the script.
+// mixedReport reports one scene of a script. Without baselines, it only prints each Run.
 type mixedReport struct {
 	*harness.Report
 	scene              mixedScene
@@ -70,6 +70,9 @@ type mixedReport struct {
 }
 
 func (r mixedReport) printHeader() {
+	if r.alone.Waits == nil {
+		return
+	}
 	if r.scene.alternative == nil {
 		r.Note("ComfyUI alone was measured at %s", r.alone.MeasuredAt.Format(time.DateTime))
 		r.Note("%-18s %6s %11s %9s  %s", "wait in s", "alone", "", "distorch", "routes")
@@ -81,6 +84,10 @@ func (r mixedReport) printHeader() {
 }
 
 func (r mixedReport) printRun(i int, result playedRun) {
+	if r.alone.Waits == nil {
+		r.Note("%-18s %6.1f s  %s%s", r.runs[i].title, result.seconds, strings.Join(result.routes, ", "), describeTraces(result.traces))
+		return
+	}
 	alternative := ""
 	if r.scene.alternative != nil {
 		alternative = fmt.Sprintf("%.1f", r.alternative.Waits[i])
@@ -91,6 +98,9 @@ func (r mixedReport) printRun(i int, result playedRun) {
 
 // reportWaits reports the total wait and the worst Run. results has all Runs.
 func (r mixedReport) reportWaits(results []playedRun) {
+	if r.alone.Waits == nil {
+		return
+	}
 	var waits []float64
 	var agentSeconds, otherSeconds float64
 	for _, result := range results {
@@ -108,10 +118,7 @@ func (r mixedReport) reportWaits(results []playedRun) {
 	}
 	r.Row(s.title+": total wait ÷ ComfyUI alone", fmt.Sprintf("%.3f", total/alone), "",
 		"%.1f s and %.1f s; each Run: %.1f", total, alone, waits)
-	var worstTarget harness.Target
-	if s.alternative == nil {
-		worstTarget = harness.Target{Want: maxWorstRun, IsMax: true}
-	}
+	worstTarget := harness.Target{Want: maxWorstRun, IsMax: true}
 	worst := findWorstRun(waits, r.alone.Waits)
 	r.Figure(s.title+": worst Run ÷ ComfyUI alone", waits[worst]/r.alone.Waits[worst], worstTarget,
 		"%.1f s and %.1f s; %s: %s", waits[worst], r.alone.Waits[worst], r.runs[worst].title, strings.Join(results[worst].routes, ", "))

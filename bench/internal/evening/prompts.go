@@ -10,6 +10,7 @@ import (
 	"path"
 	"path/filepath"
 	"slices"
+	"strings"
 
 	"github.com/distorch/distorch/bench/internal/comfyui"
 	"github.com/distorch/distorch/bench/internal/household"
@@ -18,9 +19,21 @@ import (
 // modelFile is a file's path below ComfyUI's folder of models, without its extension.
 type modelFile string
 
-func (f modelFile) name() string { return path.Base(string(f)) + ".safetensors" }
+// ggufMark is in the name of each GGUF file. All others are safetensors files.
+const ggufMark = "-Q8_0"
 
-func (f modelFile) pathIn(dir string) string { return filepath.Join(dir, string(f)+".safetensors") }
+func (f modelFile) isGGUF() bool { return strings.Contains(string(f), ggufMark) }
+
+func (f modelFile) withExtension() string {
+	if f.isGGUF() {
+		return string(f) + ".gguf"
+	}
+	return string(f) + ".safetensors"
+}
+
+func (f modelFile) name() string { return path.Base(f.withExtension()) }
+
+func (f modelFile) pathIn(dir string) string { return filepath.Join(dir, f.withExtension()) }
 
 // eveningModel has the files and settings of one of ComfyUI's official templates.
 type eveningModel struct {
@@ -70,6 +83,8 @@ func (m eveningModel) other() eveningModel {
 
 // templateEdits are a user's changes to a template. Zero values keep its settings.
 type templateEdits struct {
+	packNodes
+
 	seed, text    int
 	pixels, steps int
 	batch         int     // the number of images
@@ -103,6 +118,7 @@ type templateGraph struct {
 
 	diffusion                   [][]any
 	clip, vae, positive, latent []any
+	patched, negative           []any // of SDXL
 	audio                       []any // nil without sound
 }
 
@@ -118,6 +134,9 @@ func newTemplate(w household.PromptWriter, m eveningModel, edits templateEdits) 
 	g.positive = g.encode(fmt.Sprintf("a red fox beside %d birches on a frozen lake at dusk, soft light, film grain", 2+edits.text))
 	g.latent = m.sample(g)
 	images := g.Add("VAEDecode", comfyui.Inputs{"samples": g.latent, "vae": g.vae})
+	if edits.hasDetailer {
+		images = g.addDetailer(images)
+	}
 	if m.frames == 0 {
 		g.Add("SaveImage", comfyui.Inputs{"images": images, "filename_prefix": m.name})
 		return g
@@ -142,7 +161,9 @@ func (g *templateGraph) addLoaders() (vae []any) {
 	if m.isCheckpoint() {
 		checkpoint := g.load("CheckpointLoaderSimple", "ckpt_name", m.diffusion[0], settings)
 		lora := checkpoint
-		if !g.hasNoLoRA {
+		if !g.hasNoLoRA && g.hasPowerLoRA {
+			lora = g.addPowerLoRA(checkpoint)
+		} else if !g.hasNoLoRA {
 			lora = g.Add("LoraLoader", comfyui.Inputs{
 				"model": checkpoint, "clip": []any{checkpoint[0], 1},
 				"lora_name": m.loras[0].name(), "strength_model": cmp.Or(g.strength, 1), "strength_clip": 1,
@@ -155,7 +176,11 @@ func (g *templateGraph) addLoaders() (vae []any) {
 		return []any{checkpoint[0], 2}
 	}
 	for _, file := range m.diffusion {
-		g.diffusion = append(g.diffusion, g.load("UNETLoader", "unet_name", file, settings))
+		if file.isGGUF() {
+			g.diffusion = append(g.diffusion, g.Add("UnetLoaderGGUF", comfyui.Inputs{"unet_name": file.name()}))
+		} else {
+			g.diffusion = append(g.diffusion, g.load("UNETLoader", "unet_name", file, settings))
+		}
 	}
 	for i, file := range m.loras {
 		g.diffusion[i] = g.Add("LoraLoaderModelOnly", comfyui.Inputs{"model": g.diffusion[i], "lora_name": file.name(), "strength_model": 1})
@@ -218,7 +243,11 @@ func (g *templateGraph) sampleWithoutGuidance(model []any, sampler string) []any
 }
 
 func (g *templateGraph) sampleSDXL() []any {
-	model, negative := g.diffusion[0], g.encode("text, watermark")
+	model := g.diffusion[0]
+	g.negative = g.encode("text, watermark")
+	if g.hasIPAdapter {
+		model = g.addIPAdapter(model)
+	}
 	if g.isPatched {
 		model = g.Add("FreeU_V2", comfyui.Inputs{"model": model, "b1": 1.3, "b2": 1.4, "s1": 0.9, "s2": 0.2})
 	}
@@ -230,18 +259,28 @@ func (g *templateGraph) sampleSDXL() []any {
 	if g.splitsGuidance {
 		model = g.Add("MultiGPU_WorkUnits", comfyui.Inputs{"model": model, "max_gpus": 2})
 	}
+	g.patched = model
 	sample := func(latent []any, steps int, denoise float64) []any {
-		return g.Add("KSampler", comfyui.Inputs{
-			"model": model, "positive": g.positive, "negative": negative, "latent_image": latent, "seed": g.seed,
-			"steps": steps, "cfg": cmp.Or(g.cfg, 8), "sampler_name": "euler", "scheduler": "normal", "denoise": denoise,
-		})
+		inputs := g.makeSDXLSettings(steps, denoise)
+		inputs["latent_image"] = latent
+		return g.Add("KSampler", inputs)
 	}
 	latent := sample(g.addEmptyImage("EmptyLatentImage"), g.steps, 1)
 	if !g.isUpscaled {
 		return latent
 	}
 	larger := g.Add("LatentUpscaleBy", comfyui.Inputs{"samples": latent, "upscale_method": "bilinear", "scale_by": 1.25})
-	return sample(larger, max(1, g.steps*2/5), 0.5)
+	return sample(larger, countSecondPassSteps(g.steps), 0.5)
+}
+
+func countSecondPassSteps(steps int) int { return max(1, steps*2/5) }
+
+// makeSDXLSettings returns the inputs that KSampler and FaceDetailer have in common.
+func (g *templateGraph) makeSDXLSettings(steps int, denoise float64) comfyui.Inputs {
+	return comfyui.Inputs{
+		"model": g.patched, "positive": g.positive, "negative": g.negative, "seed": g.seed,
+		"steps": steps, "cfg": cmp.Or(g.cfg, 8), "sampler_name": "euler", "scheduler": "normal", "denoise": denoise,
+	}
 }
 
 // distilledWANModel returns WAN 2.1 14B with a merged step distillation, which samples without guidance.

@@ -104,7 +104,7 @@ type workload struct {
 
 // findModel returns the model of prompt i.
 func (w workload) findModel(i int) eveningModel {
-	models := append(eveningModels(), ltxModel(), distilledWANModel())
+	models := append(eveningModels(), ltxModel(), distilledWANModel(), kleinGGUFModel())
 	model := models[slices.IndexFunc(models, func(m eveningModel) bool { return m.name == w.model })]
 	if variant := i % max(w.variants, 1); variant > 0 {
 		model.diffusion[0] += modelFile(fmt.Sprint("-variant", variant))

@@ -14,66 +14,63 @@ import (
 const (
 	// thinkTime is the time from a result to the next Run. It is the lower quartile in the public trace GenTD26.
 	thinkTime = 20 * time.Second
-	breakTime = 15 * time.Minute
 	// cancelDelay is the time from Run to Cancel. The fastest GPU needs twice as long for the prompt.
 	cancelDelay = 1500 * time.Millisecond
+	// smallSteps replaces the steps of each model with -small.
+	smallSteps = 4
+	sdxlName   = "sdxl"
 )
 
-// scriptStep is one press of Run, with the user's actions before it. An edit lasts for the later steps.
+// scriptStep is one press of Run, with the user's actions before it. An edit lasts for the later steps with its model.
 type scriptStep struct {
 	title  string
-	images int // the length of the queue; 0 is one
+	model  string        // one of listScriptModels
+	images int           // the length of the queue
+	pause  time.Duration // from the previous result to this step's first press of Run
 
-	changesText, addsLoRA, changesSize, changesCheckpoint bool
+	changesText, addsLoRA, removesLoRA, changesSize, changesCheckpoint bool
+	added                                                              packNodes
 
 	cancelsFirst bool // The user runs the unedited workflow and cancels it.
 	upscales     bool // It repeats the first image of the previous step, and upscales it.
-	followsBreak bool
 
 	scrollsFirst bool   // The user steps through the names of scrolledCheckpoints, and presses Run at once.
 	guidance     string // see templateEdits; only this step has that node
 }
 
-// mixedScript returns an evening with SDXL that alternates between single images and queues.
-func mixedScript() []scriptStep {
-	return []scriptStep{
-		{title: "first image"},
-		{title: "second text", changesText: true},
-		{title: "4 seeds", images: 4},
-		{title: "third text", changesText: true},
-		{title: "add a LoRA", addsLoRA: true},
-		{title: "cancel, new size", cancelsFirst: true, changesSize: true, changesText: true},
-		{title: "2 seeds", images: 2},
-		{title: "upscale the first", upscales: true},
-		{title: "other checkpoint", changesCheckpoint: true},
-		{title: "fifth text", changesText: true},
-		{title: "break, sixth text", followsBreak: true, changesText: true},
-	}
+func listScriptModels() []string {
+	return []string{sdxlName, "z-image", "klein", "klein-gguf", "distilled-wan"}
 }
 
-// awkwardScript returns Runs whose steps are hard to share, or whose model is hard to load early.
-func awkwardScript() []scriptStep {
-	return []scriptStep{
-		{title: "first, with PAG", guidance: "PerturbedAttentionGuidance"},
-		{title: "cfg 1 from halfway", guidance: "CFGOverride"},
-		{title: "EasyCache", guidance: "EasyCache"},
-		{title: "cancel, new text", cancelsFirst: true, changesText: true},
-		{title: "forty checkpoints", scrollsFirst: true, changesCheckpoint: true},
-		{title: "third text", changesText: true},
-	}
-}
-
-// scriptPrompt is one prompt of SDXL's template.
+// scriptPrompt is one prompt of a model's template.
 type scriptPrompt struct {
 	templateEdits
-	checkpoint int
+	model      string
+	checkpoint int // It selects among several files with that model's architecture.
 }
 
-// scriptWorkload has the files of all scripts.
-var scriptWorkload = workload{model: "sdxl", variants: 2}
+func (p scriptPrompt) findModel() eveningModel {
+	return workload{model: p.model, variants: p.checkpoint + 1}.findModel(p.checkpoint)
+}
 
 func (p scriptPrompt) build() comfyui.Graph {
-	return newTemplate(household.PromptWriter{}, scriptWorkload.findModel(p.checkpoint), p.templateEdits).Graph
+	return newTemplate(household.PromptWriter{}, p.findModel(), p.templateEdits).Graph
+}
+
+func (p scriptPrompt) needsPacks() bool {
+	return p.packNodes != packNodes{} || p.findModel().diffusion[0].isGGUF()
+}
+
+// listPromptFiles returns the model files of some prompts, without duplicates.
+func listPromptFiles(prompts []scriptPrompt) (files []modelFile) {
+	for _, prompt := range prompts {
+		files = append(files, prompt.findModel().files()...)
+		if prompt.hasIPAdapter {
+			files = append(files, ipAdapterFile, clipVisionFile)
+		}
+	}
+	slices.Sort(files)
+	return slices.Compact(files)
 }
 
 func buildGraphs(prompts []scriptPrompt) (graphs []comfyui.Graph) {
@@ -87,64 +84,96 @@ func buildGraphs(prompts []scriptPrompt) (graphs []comfyui.Graph) {
 type scriptRun struct {
 	scriptStep
 	prompts   []scriptPrompt
-	cancelled scriptPrompt  // only with cancelsFirst
-	pause     time.Duration // from the previous result to this step's first press of Run
+	cancelled scriptPrompt // only with cancelsFirst
 }
 
-// expandScript returns the prompts of each step. Each has a new seed, unless it is upscaled.
-func expandScript(steps []scriptStep) (runs []scriptRun) {
-	open := scriptPrompt{templateEdits: templateEdits{text: firstText, hasNoLoRA: true}}
-	takeSeed := func() scriptPrompt {
-		open.seed++
-		return open
-	}
-	for i, step := range steps {
-		run := scriptRun{scriptStep: step, pause: thinkTime}
-		if step.followsBreak {
-			run.pause = breakTime
+func listPrompts(runs []scriptRun) (prompts []scriptPrompt) {
+	for _, run := range runs {
+		if run.cancelsFirst {
+			prompts = append(prompts, run.cancelled)
 		}
+		prompts = append(prompts, run.prompts...)
+	}
+	return prompts
+}
+
+// expandScript returns the prompts of each step. Each has a new seed, unless it is upscaled. With 0 samplingSteps, each
+// model has the steps of its template.
+func expandScript(steps []scriptStep, samplingSteps int) (runs []scriptRun) {
+	workflows := map[string]scriptPrompt{} // by model
+	seed := 0
+	for i, step := range steps {
+		open, isOpen := workflows[step.model]
+		if !isOpen {
+			open = scriptPrompt{model: step.model, templateEdits: templateEdits{text: firstText, hasNoLoRA: true, steps: samplingSteps}}
+		}
+		takeSeed := func() scriptPrompt {
+			seed++
+			open.seed = seed
+			return open
+		}
+		run := scriptRun{scriptStep: step}
 		open.guidance = step.guidance
 		if step.cancelsFirst {
 			run.cancelled = takeSeed()
 		}
-		if step.changesText {
-			open.text++
-		}
-		if step.addsLoRA {
-			open.hasNoLoRA, open.strength = false, 0.8
-		}
-		if step.changesSize {
-			open.isPortrait = !open.isPortrait
-		}
-		if step.changesCheckpoint {
-			open.checkpoint++
-		}
+		open = step.edit(open)
 		if step.upscales {
 			picked := runs[i-1].prompts[0]
 			picked.isUpscaled = true
 			run.prompts = append(run.prompts, picked)
 		}
-		for len(run.prompts) < max(step.images, 1) {
+		for len(run.prompts) < step.images {
 			run.prompts = append(run.prompts, takeSeed())
 		}
+		workflows[step.model] = open
 		runs = append(runs, run)
 	}
 	return runs
 }
 
-// listTracingPrompts returns prompts of one step that make each model call of the runs, with both rows of guidance and
-// with one. A GPU that shares a step computes one row.
-func listTracingPrompts(runs []scriptRun) (prompts []scriptPrompt) {
-	for _, run := range runs {
-		edits := run.prompts[0].templateEdits
-		for _, cfg := range []float64{0, 1} {
-			prompt := scriptPrompt{templateEdits: templateEdits{
-				text: firstText, steps: 1, cfg: cfg, hasNoLoRA: true, isPortrait: edits.isPortrait, isUpscaled: edits.isUpscaled,
-			}}
-			if !slices.Contains(prompts, prompt) {
-				prompts = append(prompts, prompt)
+// edit returns a workflow after the step's edits.
+func (s scriptStep) edit(open scriptPrompt) scriptPrompt {
+	open.packNodes = open.join(s.added)
+	if s.changesText {
+		open.text++
+	}
+	if s.addsLoRA {
+		open.hasNoLoRA, open.strength = false, 0.8
+	}
+	if s.removesLoRA {
+		open.hasNoLoRA, open.hasPowerLoRA = true, false
+	}
+	if s.changesSize {
+		open.isPortrait = !open.isPortrait
+	}
+	if s.changesCheckpoint {
+		open.checkpoint++
+	}
+	return open
+}
+
+// listTracingPrompts returns prompts of one step that make each model call of the runs. SDXL is traced with both rows
+// of guidance and with one, because a GPU that shares a step computes one row. IPAdapter's prompts come last, because
+// its file lacks the weights that a trace of the UNet would need.
+func listTracingPrompts(runs []scriptRun) []scriptPrompt {
+	var plain, adapted []scriptPrompt
+	for _, played := range listPrompts(runs) {
+		prompt := scriptPrompt{model: played.model, templateEdits: templateEdits{
+			text: firstText, steps: 1, hasNoLoRA: true, isPortrait: played.isPortrait, isUpscaled: played.isUpscaled,
+			packNodes: packNodes{hasDetailer: played.hasDetailer},
+		}}
+		if !slices.Contains(plain, prompt) {
+			plain = append(plain, prompt)
+			if oneRow := prompt; prompt.model == sdxlName {
+				oneRow.cfg = 1
+				plain = append(plain, oneRow)
 			}
 		}
+		if played.hasIPAdapter && len(adapted) == 0 {
+			prompt.hasIPAdapter = true
+			adapted = append(adapted, prompt)
+		}
 	}
-	return prompts
+	return append(plain, adapted...)
 }

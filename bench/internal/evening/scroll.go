@@ -21,14 +21,16 @@ const (
 )
 
 // scrollWorkload has another file for each hesitation. Forty files would need minutes of hashing.
-var scrollWorkload = workload{model: scriptWorkload.model, variants: scrolledCheckpoints / namesPerHesitation}
+var scrollWorkload = workload{model: sdxlName, variants: scrolledCheckpoints / namesPerHesitation}
 
 // listScriptFiles returns the model files that distorch sees in a script.
-func listScriptFiles(script []scriptStep) []modelFile {
-	if slices.ContainsFunc(script, func(step scriptStep) bool { return step.scrollsFirst }) {
-		return scrollWorkload.listFiles()
+func listScriptFiles(runs []scriptRun) []modelFile {
+	files := listPromptFiles(listPrompts(runs))
+	if slices.ContainsFunc(runs, func(run scriptRun) bool { return run.scrollsFirst }) {
+		files = append(files, scrollWorkload.listFiles()...)
+		slices.Sort(files)
 	}
-	return scriptWorkload.listFiles()
+	return slices.Compact(files)
 }
 
 // scroll reports a prompt with one checkpoint after another. The last one is not the prompt's own.

@@ -65,7 +65,7 @@ func installStandIn(o *harness.Options, base, gpuFolder string, gpu int, optiona
 	targets := []string{localStandInNodes, grainNodes}
 	if o.Packs != "" {
 		packs, failed := listPacks(o.Packs)
-		targets = append(targets, packs...)
+		targets = append(append(targets, packs...), detectorNodes)
 		err = errors.Join(err, failed)
 	}
 	return errors.Join(err, linkCustomNodes(base, targets...))

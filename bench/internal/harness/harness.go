@@ -29,6 +29,7 @@ type Options struct {
 	Images  string // a glob pattern, for bench quality
 	Logs    string // the folder in which bench evening keeps its logs
 	Packs   string // the folder of the node packs that bench evening installs
+	Script  string // the script of bench evening's sections script-*
 	PCs     int    // the only household that bench evening measures; 0 is both
 	Ring    int
 	Scripts embed.FS // has the folder bench/python
