@@ -33,6 +33,7 @@ class Patch(NamedTuple):
     node: str  # Its description for the user.
     origin: str  # A digest of the nodes that have made the model. A refusal holds for all samplings of that model.
     values: str  # A digest of its present values, and of the sampling's sigmas.
+    will_recur: bool  # The same sampling is likely to come again. Each of a detailer's faces has another size.
 
 
 class PatchedRows(SharedRows):
@@ -75,7 +76,8 @@ class PatchedRows(SharedRows):
         self.has_whole_steps = True
         if self.refusal:
             return step.compute()
-        count = sum(self._waited_fraction < limit for limit in WAIT_LIMITS)
+        is_worth_trying = self.patch.will_recur or self._proof.required is not None
+        count = sum(self._waited_fraction < limit for limit in WAIT_LIMITS) if is_worth_trying else 0
         return self._compute_whole(step, dict(list(untried.items())[:count]))
 
     def _compute_whole(self, step: Step, tried: dict[Hashable, Part]) -> Outputs:

@@ -6,9 +6,10 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import nodes
@@ -100,12 +101,13 @@ class SharedNode:
         sampling = None
         if self._models is not None:
             with self._explaining():
+                is_unchanged = _watch_callback(call, self._models)
                 sampling = self._offer(call, self._models)
         if sampling is None:
             return record(call, Call.run)
         self.first = sampling if self._count == 1 else self.first
         try:
-            return sampling.run(call, record)
+            return sampling.run(call, record, is_unchanged)
         finally:
             self._conclude(sampling)
 
@@ -158,7 +160,7 @@ class SharedNode:
         made = [[part["digest"], part["tensors"]] for part in models.identity["made"]]
         origin = graph.digest([made, sorted(map(str, suspects))])
         values = graph.digest([models.identity["made"], models.identity["patches"], sigmas.tolist()])
-        return PatchedRows(Patch(self._name_maker(suspects), origin, values), self._partners)
+        return PatchedRows(Patch(self._name_maker(suspects), origin, values, self._is_own), self._partners)
 
     def _name_maker(self, found: patches.Patches) -> str:
         """Names the last node before the sampler that returns a MODEL, and comes from the source of some patches."""
@@ -193,3 +195,11 @@ class SharedNode:
         except Exception as error:  # Another pack's guider may have any attributes.
             log.debug("distorch: cannot share this sampling", exc_info=True)
             self._whole_reason = Reason.NO_KEY(node=self._name, cause=f"a value that cannot be read ({error!r:.100})")
+
+
+def _watch_callback(call: Call, models: Models) -> Callable[[], bool]:
+    """Returns a test for each step. A pack's callback may change a model, such as its padding from some step on."""
+    if not patches.is_of_pack(keys.bind(call).arguments["callback"]):
+        return lambda: True
+    before = functools.cache(models.identify_settings)  # Its first call precedes the first callback.
+    return lambda: before() == models.identify_settings()

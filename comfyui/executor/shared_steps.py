@@ -60,6 +60,7 @@ class SharedSampling(abc.ABC):
         self._team = partners.planned_team
         self._links = partners.links
         self._call: Call
+        self._is_unchanged: Callable[[], bool] = lambda: True
         self._outcome = Outcome()
         self._guider: Any  # It has the processed conditions while the sampler runs.
         self._options: Any  # See patches.identify_options.
@@ -75,15 +76,19 @@ class SharedSampling(abc.ABC):
     def team(self) -> Team:
         return self._partners.team
 
-    def run(self, call: Call, record: Record) -> Any:
-        """Returns the sampling's value. The partners must have been offered it."""
+    def run(self, call: Call, record: Record, is_unchanged: Callable[[], bool]) -> Any:
+        """Returns the sampling's value. The partners must have been offered it.
+
+        is_unchanged tells before each step whether the models are still those of the partners.
+        """
         self._call = call
+        self._is_unchanged = is_unchanged
         try:
             value = record(call, lambda recorded: steps.replace_sampler(recorded, self._sample).run())
         finally:
             self._end(Unusable(""))
             self._guider = self._conditions = None  # ComfyUI frees a model only after its last reference.
-            del self._call
+            del self._call, self._is_unchanged
         if self.is_divided:
             self._show_outcome()
         return value
@@ -141,7 +146,7 @@ class SharedSampling(abc.ABC):
         is_covered = is_covered and timestep.shape == x_in.shape[:1]
         is_covered = is_covered and patches.identify_options(model_options) == self._options
         is_covered = is_covered and _identify_conditions(self._guider.conds) == self._conditions
-        return self._compute(step) if is_covered else step.compute()
+        return self._compute(step) if is_covered and self._is_unchanged() else step.compute()
 
     def _record_step(self, shares: Mapping[str, int], start: float, whole_seconds: float = 0.0) -> None:
         """shares has each GPU's part. start is by time.perf_counter. whole_seconds estimates ComfyUI's time alone."""

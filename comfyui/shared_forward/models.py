@@ -76,6 +76,11 @@ class Models:
         now["surroundings"] = self._describe_code()
         return bool(_find_other_model(self.identity, now) or find_other_code(self.identity, now))
 
+    def identify_settings(self) -> Any:
+        """Returns something that stays equal until a module's setting, a LoRA or a ControlNet's setting changes."""
+        controls = [model_state.identify(list(read_control(each).values())) for each in self.controls]
+        return self._list_changed_settings(), [each.patches_uuid for each in self.patchers], controls
+
     def _describe_code(self) -> surroundings.Description:
         for cls in filter(pack_code.is_of_pack, classes := set(map(type, self.controls))):
             raise NoKey(provenance.describe_unknown(cls))
@@ -108,7 +113,7 @@ class Models:
         for number, patcher in enumerate(self.patchers):
             parameters = dict(torch.nn.Module.named_parameters(patcher.model))
             names = random.Random(0).sample(sorted(parameters), min(len(parameters), model_state.MAX_SAMPLED_WEIGHTS))
-            chosen = {name: parameters[name] for name in names}
+            chosen: dict[str, torch.Tensor] = {name: parameters[name] for name in names}
             chosen.update(item for item in torch.nn.Module.named_buffers(patcher.model) if item[0].endswith("sigmas"))
             for name, weight in chosen.items():
                 weight = patcher.backup[name].weight if name in patcher.backup else weight

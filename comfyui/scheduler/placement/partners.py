@@ -108,7 +108,10 @@ def end(state: State, running: Running, event: events.SharingEnded) -> None:
         has_helped = job.pace.done > 1 or team.divides_tokens and gpu in running.list_members()  # One is its greeting.
         if has_helped and not event.obstacle:
             checks.accept_as_proof(state, job)
-            running.helping_partners.update([gpu] if event.is_divided else [])
+        if has_helped and not event.obstacle and event.is_divided:
+            running.helping_partners.add(gpu)
+            if running.shared_sampler is not None:  # A pack's sampler may have no progress bar that names its GPUs.
+                running.members.setdefault(running.shared_sampler.node, set()).update((HERE, gpu))
         if team.divides_tokens and not event.obstacle:  # A whole prompt would fill the RAM, and delay the next Run.
             state.switch.note_idle_warm_up(job.plan, gpu)
     if event.obstacle and not running.partner_obstacle:

@@ -214,6 +214,18 @@ class PacksNodes(SharedRig):
         self.assert_runs_on(prompt, self.ALONE, "node sampler (LoopingSampler) samples with another pack's")
         self.assertIn("Choose another sampler", self.rig.read_status()["records"][-1]["reason"])
 
+    def test_the_steps_after_a_callback_has_changed_the_model_stay_in_comfyui(self):
+        prompt = make_guided_prompt(sampler=make_sampler("PaddingSampler", cfg=3.0, negative=["bad", 0]))
+        self.assert_runs_on(prompt, self.both)
+
+    def test_a_detailers_patch_is_tried_on_the_second_face_of_one_size(self):
+        def make_faces(count, side):
+            return add_detailer(self.make_patched_prompt("faces"), model=["patch", 0], faces=count, side=side)
+
+        self.comfyui.request("/probe/share-steps", {"is_equal": False, "min_pixels": 0})
+        self.assert_runs_on(make_faces(2, 8), 2 * self.ALONE)
+        self.assert_runs_on(make_faces(3, 6), 2 * self.both, warning="may not repeat")
+
     def test_an_unlisted_loader_and_a_pipe_are_shared(self):
         settings = {"unet_name": MODEL, "weight_dtype": "default"}
         self.assert_runs_on(make_guided_prompt(loader=node("UnlistedLoader", **settings)), self.both)

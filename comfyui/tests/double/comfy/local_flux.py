@@ -45,6 +45,7 @@ class Block(torch.nn.Module):
 
 class Transformer(torch.nn.Module):
     dtype = torch.float32
+    gain = 1.0  # a setting that a pack may change
 
     def __init__(self, weights):
         super().__init__()
@@ -65,7 +66,7 @@ class Transformer(torch.nn.Module):
             tokens = block(self._run_single_block, name, tokens, vector, rotations)
         shift, scale = self._linear("final_layer.adaLN_modulation.1", vector).chunk(2, -1)
         image = self._linear("final_layer.linear", _modulate(tokens[:, context.shape[1] :], shift, scale))
-        return functional.pixel_shuffle(image.mT.reshape(patches.shape), 2)
+        return self.gain * functional.pixel_shuffle(image.mT.reshape(patches.shape), 2)
 
     def _list_blocks(self, kind):
         return sorted({".".join(name.split(".")[:2]) for name in self.weights if name.startswith(kind)})

@@ -305,7 +305,7 @@ def install(routes):
         override(waiting, "_should_await_greeting", lambda *_: True)
         override(link, "join", join_late if fields.get("joins_late") else join)
         override(load("shared_forward.block_check"), "MIN_SPEEDUP", fields.get("min_speedup", 0))
-        override(load("executor.shared_node"), "MIN_PIXELS", 64 * 64)
+        override(load("executor.shared_node"), "MIN_PIXELS", fields.get("min_pixels", 64 * 64))
         override(load("executor.patched_rows"), "WAIT_LIMITS", fields.get("wait_limits", (math.inf, math.inf)))
         override(steps, "describe_runtime", lambda: fields.get("runtime", describe_runtime()))
         return web.json_response({})

@@ -69,6 +69,25 @@ class LoopingSampler(nodes.KSampler):
         return (nodes.make_latent(samples),)
 
 
+class PaddingSampler(nodes.KSampler):
+    """Changes a setting of its model after the first step, and restores it at the end."""
+
+    def run(self, model, seed, cfg, positive, negative, latent_image, **settings):
+        def change(*_):
+            network.gain = 0.5
+
+        network = model.model.diffusion_model
+        guider = comfy.samplers.CFGGuider(model)
+        guider.inner_set_conds({"positive": positive, "negative": negative})
+        guider.cfg = cfg
+        latent = latent_image["samples"]
+        noise = torch.randn(latent.shape, generator=torch.Generator().manual_seed(seed))
+        sampler = comfy.samplers.sampler_object("euler")
+        samples = guider.sample(noise, latent, sampler, torch.tensor([1.0, 0.5, 0.0]), None, change, seed=seed)
+        del network.gain
+        return (nodes.make_latent(samples),)
+
+
 class RowPatch(nodes.Node):
     """Shifts the positive rows, as an IPAdapter does. habit is "", or names what it also does in the last step only."""
 
