@@ -35,8 +35,11 @@ STOP = 1
 TAG = 2
 VALUE = 4
 # A member sleeps only after this time. On Windows, a sleep may last 0.5 ms, and 16 ms before Python 3.11.
-SPIN_SECONDS = 0.05 if sys.platform == "win32" and sys.version_info < (3, 11) else 0.002
-SLEEP_SECONDS = 0.00005
+SPIN_SECONDS = 0.0 if sys.platform != "win32" else 0.05 if sys.version_info < (3, 11) else 0.002
+# A sleep lasts for this fraction of the wait so far, within these limits. The awaited member may need the core.
+SLEEP_FRACTION = 0.05
+MIN_SLEEP_SECONDS = 0.00002
+MAX_SLEEP_SECONDS = 0.001
 REPORT_SECONDS = 0.05
 
 OnWait = Callable[[int, float], None]  # It gets a late member's rank and this wait's seconds, and may raise an error.
@@ -208,5 +211,6 @@ class Exchange:
             if seconds >= report_at:
                 self._on_wait(rank, seconds)
                 report_at = seconds + REPORT_SECONDS
-            time.sleep(0 if seconds < SPIN_SECONDS else SLEEP_SECONDS)
+            sleep_seconds = min(max(SLEEP_FRACTION * seconds, MIN_SLEEP_SECONDS), MAX_SLEEP_SECONDS)
+            time.sleep(0 if seconds < SPIN_SECONDS else sleep_seconds)
         self.waited_seconds[rank] += time.perf_counter() - start

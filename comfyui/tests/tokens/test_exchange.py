@@ -79,6 +79,17 @@ class AllGather(unittest.TestCase):
             end.broadcast(0)
         self.assertEqual([call.args[0] for call in on_wait.call_args_list], [1, 1])
 
+    def test_a_waiting_member_leaves_its_core_to_the_others(self):
+        address = exchange.make_address(2)
+        self.addCleanup(exchange.unlink, address)
+        end = exchange.Exchange(address, 0, CPU, mock.Mock(side_effect=TimeoutError))
+        sleeps = []
+        clock = types.SimpleNamespace(perf_counter=lambda: sum(sleeps) + 1e-6 * len(sleeps), sleep=sleeps.append)
+        with mock.patch.object(exchange, "time", clock), self.assertRaises(TimeoutError):
+            end.broadcast(0)
+        self.assertLess(len(sleeps), 200 + 1e6 * exchange.SPIN_SECONDS)
+        self.assertEqual(sleeps[0] > 0, os.name != "nt")
+
     def test_a_container_with_little_shared_memory_gets_smaller_slots(self):
         def make(free_bytes):
             with mock.patch("shutil.disk_usage", return_value=types.SimpleNamespace(free=free_bytes)):
