@@ -170,6 +170,7 @@ class Plan:
     movable: dict[str, Move] = dataclasses.field(default_factory=dict)  # Loaders whose models another GPU may have.
     unreplaced: dict[str, Refusal] = dataclasses.field(default_factory=dict)  # Listed loaders without a replacement.
     files: frozenset[str] = frozenset()  # The digests of the diffusion models' loaders.
+    listed_loaders: frozenset[str] = frozenset()  # The table of moves.py has their classes, so their code is known.
     file_nodes: frozenset[str] = frozenset()  # These nodes name a model file that this PC has.
     weights: frozenset[str] = frozenset()  # The digests of the LoRAs, merges and ControlNets of those models.
     # The loaders' files that ComfyUI lacks, each with the PCs that have it. Those PCs may be absent now.

@@ -190,6 +190,7 @@ def _add_facts(plan: Plan, flow: Dataflow, loaders: dict[str, frozenset[str]]) -
         shareable=frozenset(filter(flow.has_only_data, on_cluster & flow.sampled)).union(job.shareable),
         loaders=loaders,
         files=files,
+        listed_loaders=frozenset(node for node in flow.order if moves.has_replacement(flow.prompt[node]["class_type"])),
         file_nodes=frozenset(node for node in flow.order if flow.sizes[node]),
         weights=frozenset(flow.digests[node] for node in flow.order if _changes_weights(flow, node, plan.movable)),
         shape=graph.digest([sorted(files), max(map(work.count_conditions, loaders)), _describe_sizes(flow)]),

@@ -8,10 +8,11 @@ from __future__ import annotations
 import re
 from collections.abc import Container
 
-from ...prompts import graph, moves, settings
+from ...prompts import graph, settings
 from ...prompts.plan import PRELOAD_NODE, Cut, JobPlan, Plan, make_stand_in
 
 FILE_NAME = re.compile(r".+\.[A-Za-z]\w*")
+PLAIN_EXTENSIONS = (".safetensors", ".sft", ".gguf")  # Unlike a pickle, such a file cannot hold code.
 
 
 def make_cut(plan: Plan, job: JobPlan, proven: Container[str], is_guest: bool) -> Cut:
@@ -33,9 +34,9 @@ def make_cut(plan: Plan, job: JobPlan, proven: Container[str], is_guest: bool) -
 
 def _is_safe(plan: Plan, node: str, value: graph.Node, proven: Container[str]) -> bool:
     """Returns whether known code reads files that cannot hold code. A loader whose file is absent may download it."""
-    has_plain_files = all(name.lower().endswith(moves.EXTENSIONS) for name in _list_files(value))
+    has_plain_files = all(name.lower().endswith(PLAIN_EXTENSIONS) for name in _list_files(value))
     is_wrapped = node in plan.movable and plan.movable[node].is_wrapped
-    is_known = plan.classes[node].is_builtin or moves.has_replacement(value["class_type"])
+    is_known = plan.classes[node].is_builtin or node in plan.listed_loaders
     may_run = is_known and not is_wrapped or value["class_type"] in proven
     return may_run and has_plain_files and node in plan.file_nodes and not graph.links(value)
 
