@@ -171,7 +171,7 @@ func listTracingPrompts(runs []scriptRun) []scriptPrompt {
 			}
 		}
 		if played.hasIPAdapter && len(adapted) == 0 {
-			prompt.hasIPAdapter = true
+			prompt.packNodes, prompt.hasNoLoRA, prompt.strength = played.packNodes, played.hasNoLoRA, played.strength
 			adapted = append(adapted, prompt)
 		}
 	}
