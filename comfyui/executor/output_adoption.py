@@ -14,7 +14,7 @@ from comfy_execution.utils import CurrentNodeContext
 
 from ..cluster import late
 from ..comfy_internals.host import call_cache, file_stamps
-from ..node_outputs.calls.description import NoKey
+from ..node_outputs.calls.keys import NoKey
 from ..node_outputs.outputs import absent, description, lineage, pack_files, replaced_code, results, shown, tracer
 from ..node_outputs.variables import labels, model_caches, usage
 from ..prompts import graph

@@ -189,6 +189,7 @@ def _add_facts(plan: Plan, flow: Dataflow, loaders: dict[str, frozenset[str]]) -
         sampled=frozenset(flow.sampled),
         shareable=frozenset(filter(flow.has_only_data, on_cluster & flow.sampled)).union(job.shareable),
         loaders=loaders,
+        model_links={node: flow.list_model_links(node) for node in loaders},
         files=files,
         listed_loaders=frozenset(node for node in flow.order if moves.has_replacement(flow.prompt[node]["class_type"])),
         file_nodes=frozenset(node for node in flow.order if flow.sizes[node]),

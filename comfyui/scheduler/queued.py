@@ -136,6 +136,15 @@ class SharedSampler:
     first_question: float = math.inf  # The time at which ComfyUI was ready for its first step.
 
 
+class SamplerTime(NamedTuple):
+    """The fields of events.SamplerTimed."""
+
+    seconds: float | None = None
+    gpus: tuple[str, ...] = ()
+    work: str = ""
+    alone_seconds: float | None = None
+
+
 @dataclasses.dataclass(eq=False)
 class Running:
     """The prompt whose turn it is."""
@@ -156,8 +165,7 @@ class Running:
     wanted: dict[str, Origin] = dataclasses.field(default_factory=dict)  # See pins.list_wanted.
     origins: dict[str, Origin] = dataclasses.field(default_factory=dict)  # By the samplers that have ended.
     members: dict[str, set[str]] = dataclasses.field(default_factory=dict)  # By sampler: the GPUs that have answered.
-    sampler_seconds: dict[str, float] = dataclasses.field(default_factory=dict)  # See events.SamplerTimed.
-    answering_gpus: dict[str, tuple[str, ...]] = dataclasses.field(default_factory=dict)  # The same.
+    sampler_times: dict[str, SamplerTime] = dataclasses.field(default_factory=dict)  # By the samplers that have run.
     job: Job | None = None  # The job whose results it adopts, until one has missed.
     taken_job: Job | None = None  # The same, also after a miss.
     gpu: str = ""  # The only GPU that its split model may use.
@@ -181,6 +189,8 @@ class Running:
     shared_sampler: SharedSampler | None = None
     partner_jobs: dict[str, Job] = dataclasses.field(default_factory=dict)  # By GPU: those for that sampler.
     partner_obstacle: str = ""  # A clause on why ComfyUI computes all further steps alone.
+    whole_reason: str = ""  # A clause on why ComfyUI has computed one of its samplings alone. See events.Whole.
+    may_share_later: bool = False  # Such a reason was temporary.
     waited_seconds: float = 0.0  # For results that had not arrived.
     offered: set[str] = dataclasses.field(default_factory=set)  # The digests of its nodes that have run.
 

@@ -5,9 +5,10 @@
 
 import os
 import signal
+import unittest
 
 import script
-from rig import NEW_SETUP
+from rig import NEW_SETUP, Rig
 from rig.scene import MAX_ROUNDING, SharedRig, measure_error
 from rig.workflows import LORA, MODEL, STEPS, find_seed, make_prompt, make_sampler, node
 
@@ -125,13 +126,6 @@ class DirectChild(Partner, SharedRig):
         self.assertEqual(self.list_gpus(result), ["this GPU", self.rig.helper], self.comfyui.read_log())
         self.assert_like_alone(prompt, result)
 
-    def test_a_sampling_without_a_key_stays_in_comfyui(self):
-        prompt = make_guided_prompt("patch", patch=node("SeededPatch", model=["lora", 0]))
-        result = self.comfyui.run(prompt)
-        self.assertEqual(self.list_gpus(result), ["this GPU"])
-        self.assertTrue(result.values.equal(self.rig.alone.run(prompt).values))
-        self.assertIn("an object of the class Generator", self.rig.read_status()["note"])
-
     def test_cancel_during_a_step_frees_the_child(self):
         prompt = make_guided_prompt()
         gate = self.comfyui.close_gate("parent", find_seed(prompt), 1)
@@ -156,6 +150,126 @@ class DirectChild(Partner, SharedRig):
         self.assert_like_alone(prompt, result)
 
 
+def add_detailer(prompt, **inputs):
+    links = {"negative": ["bad", 0], "latent_image": ["sampler", 0], "detector": ["detector", 0]}
+    settings = {"cfg": 3.0, "denoise": 0.5, "faces": 1, "side": 8, "habit": ""}
+    return {
+        **prompt,
+        "detector": node("LoadDetector"),
+        "detailer": make_sampler("Detailer", **{**links, **settings, **inputs}),
+        "save": node("SaveLatent", samples=["detailer", 0], filename_prefix="image"),
+    }
+
+
+class PacksNodes(SharedRig):
+    """The partner counts as an unequal GPU, so each sampling's first step waits for it."""
+
+    HAS_TWO_GPUS = True
+    ALONE = ["this GPU"]
+    list_gpus = Partner.list_gpus
+    assert_like_alone = Partner.assert_like_alone
+
+    @classmethod
+    def setUpClass(cls):
+        super().setUpClass()
+        cls.rig.warm_up(make_guided_prompt())
+        cls.rig.write_settings(NEW_SETUP)
+        cls.comfyui.request("/probe/share-single-images", {"is_on": False})
+        cls.addClassCleanup(cls.comfyui.request, "/free", {"free_memory": True})
+
+    def setUp(self):
+        self.comfyui.request("/probe/share-steps", {"is_equal": False})
+        self.comfyui.request("/distorch/retry", {})
+        self.rig.settle()
+        self.both = ["this GPU", self.rig.helper]
+
+    def assert_runs_on(self, prompt, gpus, note="", warning=""):
+        """gpus are those of all samplers in their order."""
+        start = len(self.comfyui.read_log())
+        result = self.comfyui.run(prompt)
+        self.assertEqual(self.list_gpus(result), gpus, self.comfyui.read_log()[start:])
+        found = result.history["distorch"]["warning"]
+        self.assertTrue(warning in found if warning else not found, found)
+        self.assertIn(note, self.rig.read_status()["note"])
+        self.assert_like_alone(prompt, result)
+
+    def test_twelve_faces_are_shared_and_so_is_the_next_run(self):
+        self.assert_runs_on(add_detailer(make_guided_prompt(), faces=12, steps=2), 2 * self.both)
+        self.assert_runs_on(add_detailer(make_guided_prompt()), 2 * self.both)
+
+    def test_no_face_and_small_tiles_leave_the_first_sampler_its_partner(self):
+        for inputs, note in (
+            ({"faces": 0}, "node detailer (Detailer) has not called ComfyUI's sampler"),
+            ({"faces": 64, "side": 4, "steps": 1}, "node detailer (Detailer) samples fewer than"),
+        ):
+            self.assert_runs_on(add_detailer(make_guided_prompt(), **inputs), self.both + self.ALONE, note)
+
+    def test_a_detailer_that_changes_its_model_samples_in_comfyui(self):
+        for habit in ("lora", "module"):
+            prompt = add_detailer(make_guided_prompt(), habit=habit)
+            self.assert_runs_on(prompt, self.both + self.ALONE, "node detailer (Detailer) loads or changes a model")
+
+    def test_a_packs_own_loop_stays_in_comfyui(self):
+        prompt = make_guided_prompt(sampler=make_sampler("LoopingSampler", cfg=3.0, negative=["bad", 0]))
+        self.assert_runs_on(prompt, self.ALONE, "node sampler (LoopingSampler) samples with another pack's")
+        self.assertIn("Choose another sampler", self.rig.read_status()["records"][-1]["reason"])
+
+    def test_the_steps_after_a_callback_has_changed_the_model_stay_in_comfyui(self):
+        prompt = make_guided_prompt(sampler=make_sampler("PaddingSampler", cfg=3.0, negative=["bad", 0]))
+        self.assert_runs_on(prompt, self.both)
+
+    def test_a_detailers_patch_is_tried_on_the_second_face_of_one_size(self):
+        def make_faces(count, side):
+            return add_detailer(self.make_patched_prompt("faces"), model=["patch", 0], faces=count, side=side)
+
+        self.comfyui.request("/probe/share-steps", {"is_equal": False, "min_pixels": 0})
+        self.assert_runs_on(make_faces(2, 8), 2 * self.ALONE)
+        self.assert_runs_on(make_faces(3, 6), 2 * self.both, warning="may not repeat")
+
+    def test_an_unlisted_loader_and_a_pipe_are_shared(self):
+        settings = {"unet_name": MODEL, "weight_dtype": "default"}
+        self.assert_runs_on(make_guided_prompt(loader=node("UnlistedLoader", **settings)), self.both)
+        image = self.comfyui.request("/distorch/sidebar")["image"]
+        self.assertGreater(image["estimated_alone_seconds"], 0, "ComfyUI alone has never run this workflow")
+        sampler = make_sampler("PipeSampler", cfg=3.0, negative=["bad", 0], pipe=["loader", 0])
+        del sampler["inputs"]["model"]
+        prompt = make_guided_prompt(loader=node("PipeLoader", **settings), sampler=sampler)
+        del prompt["model"], prompt["lora"]
+        self.assert_runs_on(prompt, self.both)
+
+    def make_patched_prompt(self, habit="", model="lora"):
+        return make_guided_prompt("patch", patch=node("RowPatch", model=[model, 0], habit=habit))
+
+    def test_a_patch_with_independent_rows_is_shared_after_its_trial(self):
+        self.assert_runs_on(self.make_patched_prompt(), self.ALONE, "node patch (RowPatch) patches the model")
+        self.assert_runs_on(self.make_patched_prompt(), self.both)
+        longer = self.make_patched_prompt()
+        longer["sampler"]["inputs"]["steps"] += 1
+        self.assert_runs_on(longer, self.ALONE, "node patch (RowPatch) patches the model")
+
+    def test_a_trial_that_has_missed_a_step_ends_in_the_next_run(self):
+        self.comfyui.request("/probe/share-steps", {"is_equal": False, "joins_late": True})
+        self.assert_runs_on(self.make_patched_prompt(model="model"), self.ALONE)
+        self.comfyui.request("/probe/share-steps", {"is_equal": False})
+        self.assert_runs_on(self.make_patched_prompt(model="model"), self.both, warning="may not repeat")
+
+    def test_a_slow_trial_takes_one_part_of_each_step_in_each_run(self):
+        self.comfyui.request("/probe/share-steps", {"is_equal": False, "wait_limits": [0, 1e9]})
+        for gpus in (self.ALONE, self.ALONE, self.both):
+            self.assert_runs_on(self.make_patched_prompt("slow"), gpus)
+
+    def test_a_patch_that_mixes_rows_or_keeps_state_in_its_last_step_is_never_shared(self):
+        for habit, note in {
+            "mixes": "node patch (RowPatch) gives another result if a step is divided. Bypass it",
+            "closure": "node patch (RowPatch) keeps values",
+            "variable": "CALLS",
+            "module": "node patch (RowPatch) keeps values",
+        }.items():
+            with self.subTest(habit):
+                for _ in range(2):
+                    self.assert_runs_on(self.make_patched_prompt(habit), self.ALONE, note)
+
+
 def make_large_prompt(**nodes):
     """It has no guidance, and the fewest tokens that are divided."""
     latent = node("EmptySD3LatentImage", width=512, height=512, batch_size=1)
@@ -172,9 +286,10 @@ class Tokens(SharedRig):
         super().setUpClass()
         cls.rig.warm_up(make_prompt())
         cls.rig.write_settings(NEW_SETUP)
-        cls.comfyui.request("/probe/share-single-images", {"is_on": False})
 
     def setUp(self):
+        self.comfyui.request("/probe/restore", {})
+        self.comfyui.request("/probe/share-single-images", {"is_on": False})
         self.share()
         self.comfyui.request("/distorch/retry", {})
         self.rig.settle()
@@ -214,13 +329,84 @@ class Tokens(SharedRig):
             self.comfyui.run(make_large_prompt(sampler=make_sampler(steps=2, sampler_name="euler_ancestral")))
             await_pass(before)
 
+    def test_a_wrong_division_is_turned_off_and_names_its_image_but_excludes_no_gpu(self):
+        def make_own_prompt():
+            return make_large_prompt(model=node("UNETLoader", unet_name=MODEL, weight_dtype="fp8_e4m3fn_fast"))
+
+        def read_check():
+            return self.rig.plan(0.5)["status"]["checks"][0]
+
+        self.comfyui.request("/probe/spoil-divided-forwards", {})
+        wrong = self.comfyui.run(make_own_prompt())
+        self.assertEqual(self.list_gpus(wrong), self.both, self.comfyui.read_log())
+        sentence = f"These divided results may be wrong: {wrong.files[0]['filename']}."
+        self.comfyui.wait_until("the check names the image", lambda: sentence in read_check()["lines"])
+        self.addCleanup(self.comfyui.request, "/distorch/check-status", {"pc": self.rig.helper, "action": "again"})
+        self.assert_stays(make_own_prompt(), "a divided step has differed from the whole one")
+        self.comfyui.request("/distorch/retry", {})
+        self.assertEqual(self.list_gpus(self.comfyui.run(make_large_prompt())), self.both, self.comfyui.read_log())
+
+    def time_steps(self, whole_seconds, seconds):
+        self.comfyui.request("/probe/time-divided-steps", {"whole_seconds": whole_seconds, "seconds": seconds})
+
+    def count_divided_steps(self, seconds):
+        """seconds has the time of each step if it is divided. A whole one takes an hour."""
+        self.time_steps(3600, seconds)
+        prompt = make_large_prompt(sampler=make_sampler(steps=len(seconds)))
+        start = len(self.comfyui.read_events())
+        result = self.comfyui.run(prompt)
+        self.assertEqual((self.list_gpus(result), result.local_steps), (self.both, len(seconds)))
+        self.assert_like_alone(prompt, result)
+        count = sum(event["kind"] == "divided step" for event in self.comfyui.read_events()[start:])
+        self.assertEqual("may not repeat" in result.history["distorch"]["warning"], count < len(seconds))
+        return count
+
+    def test_first_steps_that_are_no_faster_than_whole_ones_leave_the_rest_undivided(self):
+        self.assertEqual(self.count_divided_steps([3600] * 5), 3)
+        self.assertIn("ComfyUI is faster than waiting", self.rig.read_status()["note"])
+
+    def test_a_game_ends_the_division_but_loading_and_one_slow_step_do_not(self):
+        self.assertEqual(self.count_divided_steps([9000, 5000, 2000, 5000, 5000, 5000]), 5)
+
+    def test_a_member_without_memory_costs_only_the_repeat_of_that_step(self):
+        for process in ("parent", "child"):
+            self.setUp()
+            prompt = make_large_prompt()
+            gate = self.comfyui.close_gate("parent", find_seed(prompt), 1)
+            prompt_id = self.comfyui.submit(prompt)
+            self.comfyui.wait_at_gate(gate)
+            (fault := self.comfyui.gates / f"{process}-block").write_text(script.OUT_OF_MEMORY)
+            self.addCleanup(fault.unlink, missing_ok=True)
+            self.comfyui.open_gate(gate)
+            result = self.comfyui.wait_for_result(prompt_id)
+            fault.unlink()
+            self.assertEqual((self.list_gpus(result), result.local_steps), (self.both, 3), process)
+            self.assertIn("may not repeat", result.history["distorch"]["warning"])
+            self.assert_like_alone(prompt, result)
+
     def test_a_slow_division_leaves_comfyuis_own_result(self):
         self.share(min_speedup=1000)
         latent = node("EmptySD3LatentImage", width=528, height=512, batch_size=1)  # No block check has passed for it.
         self.assert_stays(make_large_prompt(latent=latent), "a divided block was not faster")
 
     def test_too_few_tokens_leave_comfyuis_own_result(self):
-        self.assert_stays(make_prompt(), "none of its blocks gets enough tokens")
+        self.assert_stays(make_prompt(), "node sampler (KSampler) samples fewer than 512 × 512 pixels")
+
+    def test_a_sampler_with_few_tokens_leaves_the_next_one_its_team(self):
+        prompt = make_large_prompt(
+            small=node("EmptySD3LatentImage", width=64, height=64, batch_size=1),
+            first=make_sampler(latent_image=["small", 0]),
+            number=node("Scribble", samples=["first", 0]),
+            sampler=make_sampler(steps=3, denoise=["number", 0]),
+        )
+        result = self.comfyui.run(prompt)
+        self.assertEqual(self.list_gpus(result), ["this GPU", *self.both], self.comfyui.read_log())
+
+    def test_each_face_of_a_detailer_is_divided(self):
+        prompt = add_detailer(make_large_prompt(), faces=2, side=64, steps=2, cfg=1.0, negative=["text", 0])
+        result = self.comfyui.run(prompt)
+        self.assertEqual((self.list_gpus(result), result.history["distorch"]["warning"]), (2 * self.both, ""))
+        self.assert_like_alone(prompt, result)
 
     def test_a_child_that_joins_late_causes_a_warning(self):
         self.share(joins_late=True)
@@ -260,6 +446,18 @@ class Tokens(SharedRig):
         self.assertEqual(self.rig.settle()["jobs"], 0)
         self.assertEqual(self.list_gpus(self.comfyui.run(make_large_prompt())), self.both, self.comfyui.read_log())
 
+    def test_with_a_frozen_child_comfyui_repeats_only_that_step(self):
+        self.time_steps(0, [0] * 3)
+        prompt = make_large_prompt()
+        prompt_id, pid = self.stop_child_during(prompt)
+        try:
+            result = self.comfyui.wait_for_result(prompt_id)
+        finally:
+            os.kill(pid, signal.SIGCONT)
+        self.assertEqual((self.list_gpus(result), result.local_steps), (self.both, 3))
+        self.assertIn("ComfyUI is faster than waiting", self.rig.read_status()["note"])
+        self.assert_like_alone(prompt, result)
+
     def test_with_a_lost_child_comfyui_repeats_only_that_step(self):
         prompt = make_large_prompt()
         prompt_id, pid = self.stop_child_during(prompt)
@@ -268,3 +466,28 @@ class Tokens(SharedRig):
         self.assertEqual((self.list_gpus(result), result.local_steps), (self.both, 3))
         self.assertIn("may not repeat", result.history["distorch"]["warning"])
         self.assert_like_alone(prompt, result)
+
+
+class FourGPUs(unittest.TestCase):
+    list_gpus = Partner.list_gpus
+    assert_like_alone = Partner.assert_like_alone
+
+    def test_all_divide_a_guided_batch_and_three_do_so_without_the_last(self):
+        names = ["this GPU", *(f"den/cuda:{index}" for index in (1, 2, 3))]
+        self.rig = Rig(settings=NEW_SETUP, has_two_gpus=True, variables={"RIG_GPU_COUNT": "4"})
+        self.addCleanup(self.rig.close)
+        self.comfyui = self.rig.comfyui
+        self.comfyui.request("/probe/share-single-images", {"is_on": False})
+        self.comfyui.request("/probe/share-steps", {"is_equal": True, "divides_tokens": True})
+        self.rig.wait_for_status("all GPUs are listed", lambda status: status["other_pcs"] == names[1:])
+        latent = node("EmptySD3LatentImage", width=528, height=512, batch_size=2)
+        for members in (names, names[:3]):
+            prompt = make_guided_prompt(latent=latent)
+            prompt["sampler"]["inputs"]["steps"] = 2
+            result = self.comfyui.run(prompt)
+            self.assertEqual(self.list_gpus(result), members, self.comfyui.read_log())
+            self.assertEqual(result.history["distorch"]["warning"], "")
+            self.assert_like_alone(prompt, result)
+            (key,) = (gpu["key"] for gpu in self.rig.read_status()["gpus"] if gpu["name"] == names[3])
+            self.rig.write_settings({**NEW_SETUP, "distorch.gpus": {key: False}})
+            self.rig.find_pcs()
