@@ -40,7 +40,11 @@ class EarlyInputs:
     def find_result(self, node: str, inputs: Inputs) -> Outputs | None:
         """Returns the outputs of a running prompt's node if it has run early or in an earlier prompt."""
         held = self._held.get(self._running.plan.digests.get(node, ""))
-        return held.outputs if held is not None and local.is_current(held, self._running.prompt[node], inputs) else None
+        if held is None:
+            return None
+        if held.is_reused:  # The core has checked it. A check and Run on must compute on their own GPUs.
+            return None if self._running.run_on else held.outputs
+        return held.outputs if local.is_current(held, self._running.prompt[node], inputs) else None
 
     def compute_own(self, nodes: Collection[str]) -> None:
         """Runs the nodes whose data the running prompt's job needs before it can start."""

@@ -39,10 +39,8 @@ class Unavailable(Exception):
 def is_current(held: Held, node: graph.Node, inputs: Inputs) -> bool:
     """Returns whether a node that ran early would compute the same at its turn.
 
-    That requires the same models, data and files. The core has checked a reused result.
+    That requires the same models, data and files.
     """
-    if held.is_reused:
-        return True
     if held.inputs is None or not all(_is_same(held.inputs.get(name), inputs.get(name)) for name in node["inputs"]):
         return False
     return held.stamps == files.stamp(node)

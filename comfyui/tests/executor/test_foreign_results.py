@@ -1,0 +1,40 @@
+# Copyright The distorch authors.
+# SPDX-License-Identifier: GPL-3.0-or-later
+
+"""What ComfyUI does with the results that another GPU or an earlier prompt has computed."""
+
+import unittest
+from unittest import mock
+
+from prompts import plan_of, unchanged
+from scripted import make_gpu
+
+from comfyui.executor.early_inputs import EarlyInputs
+from comfyui.executor.ways.adopted_job import AdoptedJob
+from comfyui.scheduler.actions import Placement
+from comfyui.scheduler.gpus import Household
+from comfyui.scheduler.queued import EVERY_GPU, RUN_ON_KEY, Held, Queued
+from comfyui.scheduler.state import State
+
+
+class ForeignResults(unittest.TestCase):
+    def setUp(self):
+        self.state = State()
+        self.dispatcher = mock.Mock(query=lambda read: read(self.state))
+        self.item = Queued("1", 1, unchanged(), plan_of(unchanged()), {})
+
+    def test_a_check_computes_a_sampler_whose_earlier_result_is_held(self):
+        self.state.held = {self.item.plan.digests["sampler"]: Held([["latent"]], None, is_reused=True)}
+        early_inputs = EarlyInputs(self.dispatcher, self.item, lambda _: None)
+        self.assertEqual(early_inputs.find_result("sampler", {}), [["latent"]])
+        self.item.extra_data[RUN_ON_KEY] = EVERY_GPU
+        self.assertIsNone(early_inputs.find_result("sampler", {}))
+
+    def test_only_a_child_on_an_equal_gpu_gets_no_remark_about_rounding(self):
+        placement = Placement("attic", (), frozenset({"sampler"}), keeps_loaders=True)
+        for equals_own, is_guest, has_remark in ((True, False, False), (True, True, True), (False, False, True)):
+            self.state.household = Household((make_gpu(equals_own=equals_own),))
+            data = mock.Mock(adoptable=frozenset(), job=mock.Mock(gpu="attic", is_guest=is_guest))
+            with mock.patch.object(AdoptedJob, "adoption_class") as adoption:
+                AdoptedJob(self.dispatcher, mock.Mock(item=self.item), mock.Mock(), mock.Mock(), placement, data)
+            self.assertEqual("may round differently" in adoption.call_args.args[-1], has_remark, (equals_own, is_guest))
