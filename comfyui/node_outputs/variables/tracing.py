@@ -4,7 +4,8 @@
 """Reports the functions and the lines that Python executes, without disturbing a debugger.
 
 From Python 3.12 on, sys.monitoring does so for all threads, and a line that has been reported costs nothing. Older
-versions use sys.settrace, which sees the calling thread and the threads that it starts.
+versions use sys.settrace, which sees the calling thread, and the threads that have started with a hook. Such a thread
+passes its events on to the present hook of the module threading.
 """
 
 from __future__ import annotations
@@ -83,8 +84,12 @@ def _tracing(listener: Listener) -> Iterator[None]:
         note_line = torch.compiler.disable(note_line)
     finished: dict[int, types.CodeType] = {}  # By id. It keeps those ids valid.
     finished_lines: set[tuple[int, int]] = set()
+    has_ended = False
 
     def on_call(frame: types.FrameType, event: Any, argument: Any) -> Any:
+        if has_ended:
+            present = threading.gettrace()
+            return present and present(frame, event, argument)
         code = frame.f_code
         if id(code) not in finished and not note_call(frame):
             finished[id(code)] = code
@@ -111,3 +116,4 @@ def _tracing(listener: Listener) -> Iterator[None]:
     finally:
         sys.settrace(debugger)
         threading.settrace(threads_debugger)
+        has_ended = True

@@ -18,17 +18,20 @@ from PIL import ImageFont
 
 # It runs each action as a function of a pack, and prints the paths that it has read and the denial.
 CHILD = """
-import ctypes, json, os, sys, types
+import concurrent.futures, ctypes, json, os, sys, types
 globals().update(json.load(sys.stdin))
 sys.path[:] = path
 from comfyui.workers import confinement
 confinement.confine(os.path.join(root, "scratch"))
 import folder_paths
 from comfyui.node_outputs.outputs import pack_files
-from comfyui.workers.child import native_calls, node_watch
+from comfyui.workers.child import launch, node_watch
 
 if not has_monitoring:
     del sys.monitoring
+    launch.forward_thread_hooks()
+early_pool = concurrent.futures.ThreadPoolExecutor(1)
+early_pool.submit(int).result()  # A pack may start such a thread at its import.
 libc = ctypes.CDLL(None)
 kept = []
 
@@ -45,6 +48,9 @@ library.models = types.ModuleType("library.models")
 library.models.Whisper = type("Whisper", (), {"__init__": make_builtin(b"__init__", lambda path: None)})
 names = {
     "libc": libc,
+    "ctypes": ctypes,
+    "wrapper": types.SimpleNamespace(create=libc.creat),
+    "early_pool": early_pool,
     "library": library,
     "models": os.path.join(root, "models"),
     "folder": os.path.join(root, "files"),
@@ -67,7 +73,7 @@ for source in sources:
         with watch.watching([]) as activity, watch.watching_pack_code():
             try:
                 names["run"]()
-            except confinement.Denied:
+            except (confinement.Denied, node_watch.MustStay):
                 pass
     results.append([[*activity.read, *activity.named], activity.denied])
 folder_paths.models_dir = names["models"]
@@ -101,16 +107,28 @@ READS = (
     "with open(folder + '/old.png', 'rb') as file: mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)",
     "ImageFont.truetype(size=9, font=folder + '/old.png')",
     "with concurrent.futures.ThreadPoolExecutor() as pool: pool.submit(lambda: open(folder + '/old.png').close())",
+    "with concurrent.futures.ThreadPoolExecutor() as pool: pool.submit(lambda: imread(settings['path']))",
+    "early_pool.submit(lambda: imread(settings['path'])).result()",
 )
 SEARCHES = ("os.path.isfile(folder + '/new.png')", "folder_paths.get_full_path('notes', 'new.png')")
-WRITES = ("imwrite(os.path.join(folder, 'new.png'))", "path = folder + '/old.png'; imwrite(path)")
+WRITES = (
+    "imwrite(os.path.join(folder, 'new.png'))",
+    "path = folder + '/old.png'; imwrite(path)",
+    "with concurrent.futures.ThreadPoolExecutor() as pool: pool.submit(lambda: imwrite(settings['path']))",
+)
+# These write where the system allows it, so the file shows whether they have run.
+FOREIGN_CALLS = (
+    "libc.creat(os.fsencode(work + '/first'), 0o600)",
+    "ctypes.CDLL(None).creat(os.fsencode(work + '/second'), 0o600)",
+    "wrapper.create(os.fsencode(work + '/third'), 0o600)",
+)
 HARMLESS = (
     "path = folder + '/new.png'; [resize([1, 2]) for _ in range(200)]; resize([1, 2])",
     "imwrite(os.path.join(work, 'new.png'))",
     "imread(os.path.join(folder, 'new.png'))",
     "os.path.realpath(folder)",
 )
-# Only sys.monitoring reports an argument that no variable holds, a call through ctypes, and the calls of a thread.
+# Only sys.monitoring reports an argument that no variable holds, and a call through ctypes.
 MONITORED_READS = (
     "imread(f'{folder}/old.png')",
     "libc.open(os.fsencode(folder + '/old.png'), 0)",
@@ -154,6 +172,7 @@ class WithProfiler(unittest.TestCase):
             (root / "models" / name).parent.mkdir(parents=True, exist_ok=True)
             (root / "models" / name).write_bytes(b"1")
         actions = [*cls.READS, *SEARCHES, *cls.WRITES, *HARMLESS, HIDDEN_WRITE, NAMED_WRITE, *cls.FOLDER_USES]
+        actions += FOREIGN_CALLS
         setup = {
             "root": str(root),
             "path": [str(root), *sys.path],
@@ -192,6 +211,12 @@ class WithProfiler(unittest.TestCase):
         for action in self.WRITES:
             with self.subTest(action):
                 self.assertRegex(self.results[action][1], rf"^tried to write {self.folder}/(old|new)\.png$")
+
+    def test_a_call_through_ctypes_is_prevented_only_if_python_does_not_report_it(self):
+        denial = "" if self.HAS_MONITORING else "uses ctypes or cffi in a Python older than 3.12"
+        self.assertEqual([self.results[action][1] for action in FOREIGN_CALLS], [denial] * 3)
+        written = {path.name for path in (self.folder.parent / "scratch/work").iterdir() if path.is_file()}
+        self.assertEqual(written, {"first", "second", "third"} if self.HAS_MONITORING else set())
 
     def test_arrays_own_files_and_folders_keep_no_node_in_comfyui(self):
         for action in HARMLESS:

@@ -1,13 +1,16 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The cost of finding the paths that a native call may use."""
+"""The cost of finding the paths that a native call may use, and the loss of a thread's hook."""
 
+import concurrent.futures
+import os
 import sys
 import types
 import unittest
 from unittest import mock
 
+from comfyui.node_outputs.must_stay import MustStay
 from comfyui.workers.child import native_calls
 
 NAME_COUNT = 300
@@ -23,3 +26,17 @@ class Inspection(unittest.TestCase):
             texts = native_calls.NativeCalls(mock.Mock())._list_texts(names["run"](True))
         self.assertEqual({text for text in texts if text.endswith(".png")}, {"a.png", "d.png"})
         self.assertLess(decode.call_count, 10 * NAME_COUNT)
+
+
+class WithProfiler(unittest.TestCase):
+    def test_no_node_runs_while_a_thread_has_lost_its_hook(self):
+        calls = native_calls.NativeCalls(mock.Mock(**{"note_status.side_effect": PermissionError}))
+        calls._monitoring = None
+        with concurrent.futures.ThreadPoolExecutor(1) as pool:
+            with calls.watching():
+                error = pool.submit(lambda path: os.stat(path), os.curdir).exception()
+            self.assertIsInstance(error, PermissionError)
+            with self.assertRaisesRegex(MustStay, "cannot be observed"), calls.watching():
+                pass
+        with calls.watching():
+            pass

@@ -15,6 +15,7 @@ import importlib
 import logging
 import os
 import sys
+import threading
 import traceback
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -138,6 +139,8 @@ def import_packs(
     own_classes = set(nodes.NODE_CLASS_MAPPINGS)
     failures = {}
     hook_breaker.save_functions()
+    if not hasattr(sys, "monitoring"):
+        forward_thread_hooks()
     for name, path in packs.items():
         announce(name)
         confinement.take_denial()
@@ -152,6 +155,23 @@ def import_packs(
     getattr(comfy.model_management, "set_cudnn_benchmark", _do_nothing)()  # a pack may have changed that setting
     hook_breaker.restore_functions()
     return failures
+
+
+def forward_thread_hooks() -> None:
+    """Has each later thread call the hooks that the module threading has at the time of an event.
+
+    Before Python 3.12, a running thread cannot get a hook. A pack may start one at its import, for its nodes' work.
+    """
+
+    def make_forwarder(read_hook: Callable[[], Any]) -> Any:
+        def forward(*event: Any) -> Any:
+            hook = read_hook()
+            return None if hook is None or hook is forward else hook(*event)
+
+        return forward
+
+    threading.setprofile(make_forwarder(threading.getprofile))
+    threading.settrace(make_forwarder(threading.gettrace))
 
 
 class _Collector(logging.Handler):

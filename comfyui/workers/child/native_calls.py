@@ -5,8 +5,9 @@
 
 A call into a native library with a path counts as an access to that path. Python 3.12 and later report each call with
 its first argument (sys.monitoring). Older versions report only the calls of built-in functions, without arguments
-(sys.setprofile). So the paths among the caller's variables count too. Those versions report no call of a native class,
-so a function that names one is taken to read the paths that it has when it returns.
+(sys.setprofile). So the paths among the caller's variables count too. Those versions report no call of a native class
+or of a Cython function, so a function that names one is taken to read the paths that it has when it returns. They
+report no call through ctypes or cffi either, so a function that names such a library ends the job.
 """
 
 from __future__ import annotations
@@ -24,9 +25,10 @@ import sys
 import threading
 import types
 from collections.abc import Callable, Collection, Iterator
-from typing import Any, Protocol, cast
+from typing import Any, NamedTuple, Protocol, cast
 
 from ...comfy_internals.host import provenance
+from ...node_outputs.must_stay import MustStay
 
 # It matches functions of posix, nt and DirEntry. On Windows, os.path uses the last ones instead of stat.
 STATUS_FUNCTION = re.compile(r"l?stat|access|readlink|_path_(is(dir|file|link|junction)|l?exists)")
@@ -40,6 +42,8 @@ MAX_REPEATS = 64  # After so many calls without a new path, a call site is not i
 TOOL_IDS = (2, 1, 4, 3)  # The first of these ids that is free in sys.monitoring is used.
 ERRNO_FUNCTIONS = {"linux": (None, "__errno_location"), "win32": ("ucrtbase", "_errno")}  # Each names its library.
 PATH_TYPES = (str, bytes, pathlib.PurePath, os.DirEntry)
+CTYPES_CLASSES = ("CDLL", "CFuncPtr", "LibraryLoader")
+PROFILED_TYPES = (types.BuiltinFunctionType, types.MethodDescriptorType)  # sys.setprofile reports their calls.
 LIBRARY_CALLERS = (provenance.PACK, provenance.LIBRARY)
 
 
@@ -66,6 +70,16 @@ class Listener(Protocol):
     def note_native_denial(self, frame: types.FrameType, function: str, path: str) -> None:
         """path is "" if the function's first argument is no path."""
 
+    def note_foreign_call(self, frame: types.FrameType) -> None:
+        """frame may call through ctypes or cffi unseen. It may raise an error, which prevents that."""
+
+
+class _Named(NamedTuple):
+    """The native code that a function names, and whose calls sys.setprofile does not report."""
+
+    has_foreign: bool  # It uses ctypes or cffi.
+    has_compiled: bool
+
 
 class _ThreadState(threading.local):
     def __init__(self) -> None:
@@ -76,7 +90,7 @@ class _ThreadState(threading.local):
 
 
 class NativeCalls:
-    """Its hooks stay until the process ends. With sys.monitoring, they see all threads."""
+    """Its hooks stay until the process ends. They see all threads, after launch.forward_thread_hooks."""
 
     def __init__(self, listener: Listener) -> None:
         self._listener = listener
@@ -84,15 +98,20 @@ class NativeCalls:
         self._is_watching = False
         self._seen: set[tuple[str, str]] = set()  # The functions and paths that the running node has used.
         self._repeats: collections.Counter[tuple[int, int]] = collections.Counter()  # By code id and offset.
-        self._class_users: dict[types.CodeType, bool] = {}  # A cache for _names_native_class.
+        self._named: dict[tuple[types.CodeType, str], _Named] = {}  # By a function and its event "call" or "return".
+        self._unhooked: list[threading.Thread] = []  # Python removes a thread's profiler after an error in it.
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
-        """Surrounds one node."""
+        """Surrounds one node. It raises MustStay."""
+        if any(thread.is_alive() for thread in self._unhooked):
+            raise MustStay("cannot be observed, because a pack's thread has continued after a denied call")
         self._seen = set()
         self._repeats = collections.Counter()
         previous = sys.getprofile()
+        threads_previous = threading.getprofile()
         if self._monitoring is None:
+            threading.setprofile(self._on_thread_event)
             sys.setprofile(self._on_profile_event)
         self._is_watching = True
         try:
@@ -101,6 +120,7 @@ class NativeCalls:
             self._is_watching = False
             if self._monitoring is None:
                 sys.setprofile(previous)
+                threading.setprofile(threads_previous)
 
     @functools.cached_property
     def _monitoring(self) -> Any:
@@ -138,6 +158,15 @@ class NativeCalls:
     def _on_join(self, code: types.CodeType, offset: int, path: Any) -> None:
         self._thread.joined = id(sys._getframe(1).f_back), path
 
+    def _on_thread_event(self, frame: types.FrameType, event: str, value: Any) -> None:
+        """A thread keeps this hook after the node that has started it."""
+        try:
+            if self._is_watching:
+                self._on_profile_event(frame, event, value)
+        except Exception:
+            self._unhooked.append(threading.current_thread())
+            raise
+
     def _on_profile_event(self, frame: types.FrameType, event: str, value: Any) -> None:
         if event == "c_call":
             origin = provenance.find_file_origin(frame.f_code.co_filename)
@@ -149,10 +178,10 @@ class NativeCalls:
         elif event == "return":
             if frame.f_code is os.path.join.__code__:
                 self._thread.joined = id(frame.f_back), value
-            elif self._may_have_called_class(frame):
-                for path in filter(_may_be_local_file, self._list_texts(frame)):
-                    self._listener.note_native_read(frame, os.path.abspath(path))
+            else:
+                self._note_unreported_calls(frame, event)
         elif event == "call":
+            self._note_unreported_calls(frame, event)
             caller = frame.f_back
             if caller and provenance.find_file_origin(caller.f_code.co_filename) == provenance.PACK:
                 code = frame.f_code
@@ -161,18 +190,21 @@ class NativeCalls:
         elif self._thread.pending:
             self._check_errno(frame)
 
-    def _may_have_called_class(self, frame: types.FrameType) -> bool:
-        """Returns whether a returning function of a pack or a library names a native class, up to MAX_REPEATS times."""
+    def _note_unreported_calls(self, frame: types.FrameType, event: str) -> None:
+        """Is called when a function starts, and again when it returns, because it has more variables then."""
         code = frame.f_code
-        if code not in self._class_users:
+        if (named := self._named.get((code, event))) is None:
             is_caller = provenance.find_file_origin(code.co_filename) in LIBRARY_CALLERS
-            is_function = frame.f_locals is not frame.f_globals
-            self._class_users[code] = is_caller and is_function and _names_native_class(frame)
-        if not self._class_users[code]:
-            return False
-        site = id(code), frame.f_lasti
-        self._repeats[site] += 1
-        return self._repeats[site] <= MAX_REPEATS
+            is_function = is_caller and frame.f_locals is not frame.f_globals
+            named = self._named[code, event] = _find_named(frame) if is_function else _Named(False, False)
+        if named.has_foreign:
+            self._listener.note_foreign_call(frame)
+        if named.has_compiled and event == "return":
+            site = id(code), frame.f_lasti
+            self._repeats[site] += 1
+            for path in self._list_texts(frame) if self._repeats[site] <= MAX_REPEATS else ():
+                if _may_be_local_file(path):
+                    self._listener.note_native_read(frame, os.path.abspath(path))
 
     def _inspect(self, frame: types.FrameType, kind: Callee, name: str, first: Any) -> None:
         site = id(frame.f_code), frame.f_lasti
@@ -259,19 +291,27 @@ def classify(callee: Any) -> tuple[Callee, str]:
     return Callee.NATIVE if is_from_ctypes or not _is_standard(package) else Callee.STANDARD, name
 
 
-def _names_native_class(frame: types.FrameType) -> bool:
-    """Searches a function's variables, and the members of its modules that it names, as in library.models.Whisper."""
+def _find_named(frame: types.FrameType) -> _Named:
+    """Searches a function's variables, and their members that it names, as in library.models.Whisper or self.dll."""
     names = frame.f_code.co_names
     pending = [*frame.f_locals.values(), *map(frame.f_globals.get, names)]
-    seen = set()
+    found: dict[int, Any] = {}
     while pending:
         value = pending.pop()
-        if issubclass(type(value), types.ModuleType) and id(value) not in seen:
-            seen.add(id(value))
-            pending += map(_read_members(value).get, names)
-        elif issubclass(type(value), type) and classify(value)[0] is Callee.NATIVE:
-            return True
-    return False
+        if id(value) not in found:
+            found[id(value)] = value
+            has_class_members = provenance.find_origin(type(value)) in LIBRARY_CALLERS
+            for owner in (value, type(value)) if has_class_members else (value,):
+                pending += _select(_read_members(owner), names)
+    unprofiled = (value for value in found.values() if not issubclass(type(value), PROFILED_TYPES))
+    has_compiled = any(classify(value)[0] is Callee.NATIVE for value in unprofiled)
+    return _Named(any(map(_is_foreign, found.values())), has_compiled)
+
+
+def _is_foreign(value: Any) -> bool:
+    """Returns whether a value is a library or a function of ctypes or cffi, or the class that loads one."""
+    cls = value if issubclass(type(value), type) else type(value)
+    return any(base.__name__ in CTYPES_CLASSES for base in cls.__mro__) or "cffi" in str(cls.__module__)
 
 
 def _find_module(callee: Any) -> object:

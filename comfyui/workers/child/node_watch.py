@@ -25,6 +25,7 @@ import numpy as np
 import torch
 
 from ...comfy_internals.host import file_stamps, provenance
+from ...node_outputs.must_stay import MustStay
 from ...node_outputs.outputs import pack_files
 from ..confinement import audit
 from .native_calls import NativeCalls
@@ -41,6 +42,7 @@ FILE_EVENTS = frozenset(("open", "os.listdir", "os.scandir"))
 LOCAL_PATH = re.compile(r"(?![\\/]{2})[^\n\0]{2,260}")  # A network path would make Windows contact its host.
 FILE_ENDING = re.compile(r"\.[A-Za-z]+$")
 NAMING_MODULES = ("nodes", "comfy_api.latest._ui")  # They draw the name of a preview from Python's generator.
+FOREIGN_CALL = "uses ctypes or cffi in a Python older than 3.12"
 MIN_COSTLY_SECONDS = 2.0  # It is CPU time, because runtimes such as ONNX allocate nothing through PyTorch.
 
 
@@ -170,6 +172,12 @@ class NodeWatch:
     def note_native_denial(self, frame: types.FrameType, function: str, path: str) -> None:
         if (activity := self._node_activity) and self._is_called_by_pack(frame):
             activity.denied = f"tried to access {path or 'a file'} through the native function {function}"
+
+    def note_foreign_call(self, frame: types.FrameType) -> None:
+        """Raises an error, because no system may be there to deny a write."""
+        if (activity := self._node_activity) and self._is_called_by_pack(frame):
+            activity.denied = FOREIGN_CALL  # The node may catch the error.
+            raise MustStay(f"{FOREIGN_CALL}, which only ComfyUI may do")
 
     def note_message(self, event: Any, data: Any) -> None:
         """Previews and the texts of a progress bar have numbers instead of names."""
