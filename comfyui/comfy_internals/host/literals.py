@@ -48,7 +48,7 @@ def _read_file(file: str) -> dict[str, Any]:
         if isinstance(node, (ast.Assign, ast.AnnAssign)) and node.value is not None:
             for target in node.targets if isinstance(node, ast.Assign) else [node.target]:
                 if isinstance(target, ast.Name):
-                    values[prefix + target.id] = _evaluate(node.value)
+                    values[prefix + target.id] = evaluate(node.value)
         elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
             stores[prefix + node.id] += 1
         elif isinstance(node, ast.alias):
@@ -65,7 +65,7 @@ def _read_file(file: str) -> dict[str, Any]:
     return {name: values.get(name, UNKNOWN) if count == 1 else UNKNOWN for name, count in stores.items()}
 
 
-def _evaluate(node: ast.expr) -> Any:
+def evaluate(node: ast.expr) -> Any:
     """Returns the value of an expression without names and calls. An empty container is a cache, not a constant."""
     try:
         value = _compute(node)

@@ -36,6 +36,7 @@ SHARING_WRAPPER = "distorch_shared_steps"  # SharedSampling, which only divides 
 # Prefixes of the Python modules whose functions are part of a model's formula.
 FORMULA_MODULES = ("comfy.ldm", "comfy.ops", "comfy.rmsnorm", "comfy.taesd", "torch.nn")
 MEMORY_FUNCTIONS = frozenset(("cast_bias_weight", "uncast_bias_weight", "run_every_op"))  # in comfy.ops
+LIBRARY_FOLDERS = frozenset(("site-packages", "dist-packages"))
 # These count as PyTorch, because ComfyUI's models use their layers.
 LAYER_LIBRARIES = frozenset(("einops", "spandrel", "spandrel_extra_arches", "torchaudio", "torchvision"))
 ATTENTION = "comfy.ldm.modules.attention"
@@ -311,7 +312,7 @@ def find_file_origin(file: str) -> str:
     if is_extra or os.path.dirname(path) in (root, os.path.join(root, "comfy_api", "torch_helpers")):
         return COMFYUI_NODES
     folders = set(path.split(os.sep))
-    if folders & {"site-packages", "dist-packages"}:
+    if folders & LIBRARY_FOLDERS:
         return PACK if "custom_nodes" in folders else TORCH if folders & LAYER_LIBRARIES else LIBRARY
     return TORCH if _is_beside(path, os.__file__) else PACK
 

@@ -4,12 +4,13 @@
 """Finds the variables that the executed code of one node names, and digests each one before it is first read.
 
 A pack's code is followed line by line. ComfyUI's own code only has constants and the objects that packs have put into
-its modules, so a function counts as a whole.
+its modules, so a function counts as a whole. So does a library's function, with the variables of libraries.py.
 """
 
 from __future__ import annotations
 
 import collections
+import contextlib
 import dataclasses
 import functools
 import importlib.util
@@ -22,7 +23,7 @@ from typing import Any
 
 import torch
 
-from . import bytecode, content, environment, labels, model_caches
+from . import bytecode, content, environment, labels, libraries, model_caches
 
 MAX_VISITS = 8  # Of code whose variables depend on its arguments, as those of an inherited method do.
 TORCH_FOLDER = os.path.join(os.path.dirname(torch.__file__), "")
@@ -74,7 +75,7 @@ class Program:
         return label
 
     def name_class(self, cls: type) -> str:
-        """Returns the label of a class of a pack or of ComfyUI, or "" if its module does not hold it."""
+        """Returns the label of a class, or "" if its module has no label or does not hold it."""
         name = str(vars(cls).get("__module__"))
         for namespace in (self._namespaces.get(name), labels.read_members(sys.modules.get(name))):
             if namespace and (module := self.modules.name(namespace)):
@@ -96,7 +97,7 @@ class Accesses:
         self.variables: dict[str, Variable] = {}  # By label.
         self.seed = ""  # That of PyTorch's generator, if the node has read it before setting it.
         self.cache_bytes = 0  # The largest result of model_caches.read_request.
-        self.environment: set[str] = set()  # The names of the environment variables that a pack's code has read.
+        self.environment: set[str] = set()  # The names of the environment variables that packs or libraries have read.
         self.has_drawn = False  # A pack's line may have drawn from that generator before the node has seeded it.
         self.obstacle = ""  # Completes a sentence about the node.
         self._program = program
@@ -130,17 +131,19 @@ class Accesses:
         if code.co_name == "initial_seed" and code.co_filename.startswith(TORCH_FOLDER) and not self._has_seeded():
             self.seed = self.seed or str(torch.default_generator.initial_seed())
         if code is environment.LOOKUP:
-            if key := environment.read_name(frame, self._program.modules.is_pack_file):
+            if key := environment.read_name(frame, self._program.modules):
                 self._note(frame, lambda _: self.environment.add(key))
             return True
         if any(name.startswith(COMPILED_MARK) for name in code.co_names):
             return self._note(frame, self._visit_compiled)
         if self.needs_lines(code):  # Python reports the line of a lambda only in its first call.
             return self.note_line(frame)
-        name = frame.f_globals.get("__name__")
-        if type(name) is not str or not labels.is_of_comfyui(name) or not self._program.modules.name(frame.f_globals):
+        module = self._program.modules.name(frame.f_globals)
+        if not labels.is_outside_packs(module):
             return False
         names = set(code.co_names)
+        if labels.is_of_library(module):  # ComfyUI may have a pack's function in its place.
+            names.add(code.co_name)
         line = bytecode.Line(set(code.co_varnames[:1]), names, names)
         is_needed = self._note(frame, functools.partial(self._visit_frame, line=line))
         if code.co_name == model_caches.FUNCTION:  # Each condition has another size.
@@ -159,6 +162,18 @@ class Accesses:
             for name, line in self._imports:
                 self._seen = set()
                 self._visit(sys.modules.get(name), line)
+            self.variables = {label: each for label, each in self.variables.items() if self._is_kept(label, each)}
+
+    def _is_kept(self, label: str, variable: Variable) -> bool:
+        """Returns False for a variable that a library has changed for its own bookkeeping."""
+        if not labels.is_of_library(label) or variable.blocks or variable.before is None:
+            return True
+        modules = self._program.modules
+        with contextlib.suppress(Exception):  # Another thread may be changing it. VariableWatch reports that.
+            value = variable.value
+            if libraries.is_reported(value, modules) and self._program.digest(value).digest == variable.before.digest:
+                return True
+        return libraries.is_state(variable.owner, variable.name, modules)
 
     def _note(self, frame: types.FrameType, visit: Callable[[types.FrameType], None]) -> bool:
         """Returns whether the next execution of a line may name other variables."""
@@ -188,8 +203,10 @@ class Accesses:
 
     def _visit_frame(self, frame: types.FrameType, line: bytecode.Line) -> None:
         namespace = frame.f_globals
-        self._read_attributes |= line.attributes | line.quoted
-        if module := self._program.add_module(namespace):
+        module = self._program.add_module(namespace)
+        if not labels.is_of_library(module):
+            self._read_attributes |= line.attributes | line.quoted
+        if module:
             quoted = line.quoted if "globals" in line.globals else set()
             self._visit_names(namespace, module, namespace.keys() & line.globals | quoted, line.stored_globals, line)
         self._has_class_variable = False
@@ -202,7 +219,7 @@ class Accesses:
             self._imports.append((name, line))
             self._visit(sys.modules.get(name), line)
         is_drawing = any(name.startswith(DRAWING_PREFIXES) for name in line.attributes) and "torch" in line.globals
-        if is_drawing and "generator" not in line.strings and not labels.is_of_comfyui(module):
+        if is_drawing and "generator" not in line.strings and not labels.is_outside_packs(module):
             self.has_drawn |= frame.f_code.co_name != "__init__" and not self._has_seeded()  # Weights are replaced.
 
     def _visit(self, value: Any, line: bytecode.Line) -> None:
@@ -259,11 +276,7 @@ class Accesses:
     ) -> None:
         for name in loaded | stored.keys():
             value = labels.read(owner, name)
-            if labels.is_of_comfyui(label):
-                is_counted = content.is_constant(value) or self._program.modules.is_pack_object(value)
-            else:
-                is_counted = not issubclass(type(value), types.ModuleType)
-            if is_counted and not (name.startswith("__") and name.endswith("__")):
+            if self._is_counted(label, name, value):
                 variable = self._note_variable(labels.join(label, name), owner, name, name in loaded)
                 is_keyed = line.keyed.get(name, False) and not line.always_sets_entry
                 variable.is_keyed &= name not in loaded or is_keyed or content.is_memo(value, self._program.modules)
@@ -273,6 +286,16 @@ class Accesses:
                 self._has_class_variable |= is_data and issubclass(type(owner), type)
             if name in loaded:
                 self._visit(value, line)
+
+    def _is_counted(self, owners_label: str, name: str, value: Any) -> bool:
+        modules = self._program.modules
+        if name.startswith("__") and name.endswith("__"):
+            return labels.is_of_library(owners_label) and type(value) is types.FunctionType
+        if labels.is_of_library(owners_label):
+            return libraries.is_reported(value, modules)
+        if labels.is_of_comfyui(owners_label):
+            return content.is_constant(value) or modules.is_pack_object(value)
+        return not issubclass(type(value), types.ModuleType)
 
     def _note_variable(self, label: str, owner: Any, name: str, is_read: bool) -> Variable:
         value = labels.read(owner, name)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import dataclasses
 import dis
 import inspect
+import itertools
 import types
 
 GLOBAL_LOADS = ("LOAD_GLOBAL", "LOAD_NAME")
@@ -72,6 +73,19 @@ def read_lines(code: types.CodeType) -> dict[int, Line]:
         _add_names(line, instruction, (id(code), block))
         block += "JUMP" in instruction.opname
     return lines
+
+
+def assigns_attribute(code: types.CodeType, name: str) -> bool:
+    """Returns whether a function or an inner one assigns an attribute of an object other than self or cls."""
+    if "setattr" in code.co_names and name in code.co_consts:
+        return True
+    instructions = dis.get_instructions(code) if name in code.co_names else ()
+    for owner, store in itertools.pairwise(each for each in instructions if each.opname != "EXTENDED_ARG"):
+        if store.opname == "STORE_ATTR" and store.argval == name:
+            variable = owner.argval[-1] if type(owner.argval) is tuple else owner.argval
+            if variable not in ("self", "cls"):
+                return True
+    return any(assigns_attribute(each, name) for each in code.co_consts if type(each) is types.CodeType)
 
 
 def _list_arguments(code: types.CodeType) -> list[str]:

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Compares the environment variables that a pack's code reads.
+"""Compares the environment variables that a pack's or a library's code reads.
 
 A child has its own values for some of them, such as its temp folder. So one differs only if ComfyUI has changed it
 since the child started.
@@ -11,22 +11,26 @@ from __future__ import annotations
 
 import os
 import types
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
 from ...prompts import graph
+from . import labels
 
 PREFIX = "os:environ."  # Of a label. Its value in a report has the two digests that ComfyUI's value may have.
 LOOKUP = type(os.environ).__getitem__.__code__  # Each way of reading a variable calls it.
 FORWARDING_MODULES = ("os", "collections.abc", "_collections_abc")
 
 
-def read_name(frame: types.FrameType, is_pack_file: Callable[[str], bool]) -> str:
-    """Returns the name that a starting call of LOOKUP has got from a pack's code, or ""."""
+def read_name(frame: types.FrameType, modules: labels.Modules) -> str:
+    """Returns the name that a starting call of LOOKUP has got from a pack or a library, or ""."""
     caller = frame.f_back
     while caller is not None and caller.f_globals.get("__name__") in FORWARDING_MODULES:
         caller = caller.f_back
     name = frame.f_locals.get("key")
-    return name if type(name) is str and caller is not None and is_pack_file(caller.f_code.co_filename) else ""
+    if type(name) is not str or caller is None:
+        return ""
+    is_counted = modules.is_pack_file(caller.f_code.co_filename) or labels.is_of_library(modules.name(caller.f_globals))
+    return name if is_counted else ""
 
 
 def describe(name: str, at_start: Mapping[str, str]) -> str:

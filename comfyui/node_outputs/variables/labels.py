@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Names each variable of a pack, of ComfyUI or of a node's object, so that another process finds the same one.
+"""Names each variable of a pack, a library, ComfyUI or a node's object, so that another process finds the same one.
 
 A label is a root and a path of attributes, as in "impactpack/impact.wildcards:wildcard_dict" or "self:count". Only
 stored attributes are read, so no code of a pack runs.
@@ -21,11 +21,16 @@ import nodes
 
 from ...comfy_internals.host import provenance
 from ..calls import surroundings
+from . import bytecode
 
 NODE = "self"  # The root of the running node's object.
 NODE_CLASS = f"{NODE}:__class__"
 MISSING = object()  # The value of a variable that does not exist.
 MAX_SHOWN_CHARACTERS = 80
+LIBRARY = "site-packages/"  # It precedes a library's module. No result of name_pack has a hyphen.
+# It matches the modules of PyTorch, which has its own comparison, of progress bars, and of ComfyUI's memory management
+# and kernels.
+IGNORED_LIBRARIES = re.compile(r"(torch|tqdm|comfy_\w+)(\..*)?")
 
 Namespace = dict[str, Any]  # The global variables of a Python module.
 
@@ -59,6 +64,14 @@ def is_of_comfyui(label: str) -> bool:
     return label.startswith("comfy.")
 
 
+def is_of_library(label: str) -> bool:
+    return label.startswith(LIBRARY)
+
+
+def is_outside_packs(label: str) -> bool:
+    return is_of_comfyui(label) or is_of_library(label)
+
+
 def show(label: str) -> str:
     """Returns the name that a programmer would write, such as "impact.wildcards.wildcard_dict"."""
     root, _, path = label.partition(":")
@@ -88,6 +101,8 @@ class Modules:
         self._files: dict[str, str | None] = {}  # A cache for _find_pack.
         self._namespaces: dict[str, Namespace] = {}  # By label.
         self._searched_count = 0  # The size of sys.modules at the latest search.
+        self._codes: list[types.CodeType] = []  # Those of the packs' functions, from that search.
+        self._assigned: dict[str, bool] = {}  # A cache for is_assigned_by_pack.
 
     def is_pack_file(self, file: str) -> bool:
         return self._find_pack(file) is not None
@@ -109,7 +124,7 @@ class Modules:
         return bool(classes) and all(self.is_pack_class(cls) and "__slots__" not in vars(cls) for cls in classes)
 
     def name(self, namespace: Mapping[str, Any]) -> str:
-        """Returns the label of a pack's module, or of one with ComfyUI's formulas. It is "" for any other module."""
+        """Returns the label of a pack's or a library's module, or of one with ComfyUI's formulas, or else ""."""
         name = namespace.get("__name__")
         file = namespace.get("__file__")
         if type(name) is not str or type(file) is not str:
@@ -117,13 +132,21 @@ class Modules:
         if name.startswith("comfy."):
             return "" if name.startswith(surroundings.IGNORED_MODULES) else name
         if (pack := self._find_pack(file)) is None:
-            return ""
+            is_library = any(folder in file for folder in provenance.LIBRARY_FOLDERS)
+            return LIBRARY + name if is_library and not IGNORED_LIBRARIES.fullmatch(name) else ""
         if os.path.basename(name) != name:  # ComfyUI names a pack's package after its path.
             name = os.path.basename(name).partition(".")[2]
         return f"{pack}/{name}"
 
     def has_pack_of(self, label: str) -> bool:
         return label.partition("/")[0] in self._packs.values()
+
+    def is_assigned_by_pack(self, name: str) -> bool:
+        """Returns whether a pack's function assigns an attribute of that name, other than to its own object."""
+        self._search()
+        if name not in self._assigned:
+            self._assigned[name] = any(bytecode.assigns_attribute(code, name) for code in self._codes)
+        return self._assigned[name]
 
     def find_owner(self, label: str, instance: Any) -> Any:
         """Returns the owner of a variable for read. It is None if this process has not imported that module."""
@@ -147,13 +170,20 @@ class Modules:
         if is_of_comfyui(label):
             is_compared = label in sys.modules and not label.startswith(surroundings.IGNORED_MODULES)
             return vars(sys.modules[label]) if is_compared else None
-        if label not in self._namespaces and self._searched_count != len(sys.modules):
-            self._searched_count = len(sys.modules)
+        if is_of_library(label):
+            namespace: Any = read_members(sys.modules.get(label.removeprefix(LIBRARY)))
+            return namespace if self.name(namespace) == label else None
+        if label not in self._namespaces:
             self._search()
         return self._namespaces.get(label)
 
     def _search(self) -> None:
         """Finds the packs' modules, including those that only their node classes still reach."""
+        if self._searched_count == len(sys.modules):
+            return
+        self._searched_count = len(sys.modules)
+        self._codes = []
+        self._assigned = {}
         pending: list[Any] = [*sys.modules.copy().values(), *nodes.NODE_CLASS_MAPPINGS.values()]
         seen: set[int] = set()
         while pending:
@@ -165,8 +195,10 @@ class Modules:
                 seen.add(id(value))
                 pending += [*vars(value).values(), *value.__bases__]
             elif kind is types.FunctionType or issubclass(kind, types.ModuleType):
+                if kind is types.FunctionType and self.is_pack_file(value.__code__.co_filename):
+                    self._codes.append(value.__code__)
                 namespace: Any = value.__globals__ if kind is types.FunctionType else read_members(value)
-                if id(namespace) not in seen and "/" in (label := self.name(namespace)):
+                if id(namespace) not in seen and (label := self.name(namespace)) and not is_outside_packs(label):
                     self._namespaces.setdefault(label, namespace)
                     pending += list(namespace.values())
                 seen.add(id(namespace))

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 
 from ...comfy_internals.host import values
-from . import content, environment, labels, loaded_models, model_caches
+from . import content, environment, labels, libraries, loaded_models, model_caches
 from .assignments import Assignments
 from .model_ages import ModelAges
 
@@ -140,7 +140,7 @@ class OwnVariables:
         """
         for label, assignment in usage["assigned"].items():
             owner = self._modules.find_owner(label, instance)
-            if owner is None or owner is labels.MISSING or labels.is_of_comfyui(label):
+            if owner is None or owner is labels.MISSING or labels.is_outside_packs(label):
                 return label
             if is_guest and not self._is_of_own_pack(label, instance):
                 return label
@@ -190,8 +190,16 @@ class OwnVariables:
         value = labels.MISSING if owner is None else labels.read(owner, _name_variable(label))
         if labels.is_of_comfyui(label) and value is labels.MISSING:  # A guest may have another version of ComfyUI.
             return True
+        if labels.is_of_library(label) and value is labels.MISSING:  # ComfyUI may not have imported that library.
+            return label not in usage["altered"]
         if owner is None:
             return self._modules.has_pack_of(label) and label not in usage["altered"]
+        if self._has_reported_content(label, value, usage, is_guest):
+            return True
+        is_only_of_library = labels.is_of_library(label) and label not in usage["altered"]
+        return is_only_of_library and not libraries.is_state(owner, _name_variable(label), self._modules)
+
+    def _has_reported_content(self, label: str, value: Any, usage: Usage, is_guest: bool) -> bool:
         if value is None and label in usage["filled"] and label in usage["assigned"]:
             return True
         try:

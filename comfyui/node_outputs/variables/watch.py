@@ -195,7 +195,7 @@ class VariableWatch:
         """After a load, the value may belong to a model that ComfyUI lacks."""
         value = variable.value
         assignment = None if after.objects or value is labels.MISSING else usage.pack_assignment(value)
-        is_allowed = not has_loaded and not labels.is_of_comfyui(label)
+        is_allowed = not has_loaded and not labels.is_outside_packs(label)
         if assignment is not None and is_allowed and (not self._is_guest or usage.may_guest_send(value)):
             used["assigned"][label] = assignment
         elif not after.digest:  # ComfyUI's variable must have no content either.

@@ -34,6 +34,29 @@ CACHES = {
     "my_code.M": "M = {}\ndef run(self, text):\n if text not in M: M[text] = torch.nn.Identity()",
     "self.model": "def run(self, text):\n if not hasattr(self, 'model'): self.model = torch.nn.Identity()",
 }
+LIBRARY = """
+import os
+MODE = "fast"
+OPTIONS = {"gain": 1}
+CACHE_PATH = os.path.join("home", "cache")
+PLUGINS = {}
+THREADS = int(os.cpu_count())
+_backend = None
+_is_ready = False
+_calls = 0
+def set_backend(name):
+    global _backend
+    _backend = name.lower()
+class Filter:
+    radius = 1
+    def __call__(self): return self.radius
+def sharpen():
+    global _is_ready, _calls
+    _is_ready = True
+    _calls += 1
+    PLUGINS[_calls] = "png"
+    return MODE, OPTIONS["gain"], CACHE_PATH, _backend, _is_ready, Filter()(), THREADS, os.getenv("STYLE")
+"""
 
 
 def stamp(*paths):
@@ -56,6 +79,24 @@ class Variables(unittest.TestCase):
         self.variables = usage.OwnVariables()
         self.enterContext(mock.patch.object(labels, "list_installed_packs", lambda: [str(self.folder)]))
         self.enterContext(mock.patch.dict(nodes.NODE_CLASS_MAPPINGS, Node=self.own.Node))
+
+    def load_with_library(self, body, is_guest=False):
+        """Gives each copy of the pack its own copy of LIBRARY. body is that of the node's function."""
+        source = f"""
+            def other(*_): pass
+            def configure(self): imaging.THREADS = self.CACHE_PATH = other._calls = 0
+            def run(self, text): {body}
+        """
+        self.load(source, is_guest)
+        file = self.folder.parent / "site-packages/imaging.py"
+        file.parent.mkdir()
+        file.write_text(LIBRARY, encoding="utf-8")
+        for pack in (self.child, self.own):
+            spec = importlib.util.spec_from_file_location("imaging", file)
+            pack.imaging = importlib.util.module_from_spec(spec)
+            spec.loader.exec_module(pack.imaging)
+        sys.modules["imaging"] = self.own.imaging
+        self.addCleanup(sys.modules.pop, "imaging", None)
 
     def import_pack(self):
         """It stays out of sys.modules, as the modules of some packs do."""
@@ -227,6 +268,67 @@ class Variables(unittest.TestCase):
         self.load("@functools.lru_cache(1)\ndef load(name): return torch.nn.Identity()\ndef run(s, text): load(text)")
         self.own_node.run("c")
         self.assertEqual([self.serve(text) for text in "aab"], [""] * 3)
+
+    def test_a_librarys_setting_or_function_that_a_pack_has_changed_must_be_equal(self):
+        changes = {
+            "MODE": "imaging.MODE = 'exact'",
+            "OPTIONS": "imaging.OPTIONS['gain'] = 2",
+            "THREADS": "configure(other)",
+            "_backend": "imaging.set_backend('CPU')",
+            "Filter.radius": "imaging.Filter.radius = 2",
+            "Filter.__call__": "imaging.Filter.__call__ = other",
+            "sharpen": "imaging.sharpen = other",
+        }
+        for (name, change), is_guest in itertools.product(changes.items(), (False, True)):
+            with self.subTest(change, is_guest=is_guest):
+                self.load_with_library("imaging.sharpen()", is_guest)
+                self.assertEqual(self.serve(), "")
+                exec(change, vars(self.own))
+                self.assertEqual(self.serve(), f"other imaging.{name}")
+                exec(change, vars(self.child))
+                self.assertEqual(self.serve(), "")
+
+    def test_a_node_that_changes_a_library_runs_in_comfyui_until_that_has_the_change_too(self):
+        for name, change in (
+            ("CACHE_PATH", "imaging.CACHE_PATH = text"),
+            ("OPTIONS", "imaging.OPTIONS['gain'] = 2"),
+            ("_backend", "imaging.set_backend(text)"),
+            ("sharpen", "imaging.sharpen = other"),
+        ):
+            with self.subTest(change):
+                self.load_with_library(change)
+                self.assertEqual([self.serve(), self.serve()], [f"changed imaging.{name}", f"other imaging.{name}"])
+                self.own_node.run("a")
+                self.assertEqual(self.serve(), "")
+
+    def test_a_librarys_own_bookkeeping_is_no_state(self):
+        self.load_with_library("imaging.sharpen()")
+        self.own.imaging.CACHE_PATH = "another folder"
+        self.assertEqual([self.serve() for _ in range(3)], [""] * 3)
+        del sys.modules["imaging"]
+        self.assertEqual(self.serve(), "")
+
+    def test_an_environment_variable_that_a_library_reads_counts(self):
+        self.load_with_library("imaging.sharpen()")
+        self.watch = VariableWatch([str(self.folder)], False, file_stamps.find_changed, {})
+        with self.watch.watching(self.childs_node, []) as observation:
+            self.childs_node.run("")
+        with mock.patch.dict(os.environ, STYLE="later"):
+            label = self.variables.find_difference(observation.usage, self.own_node, False)
+        self.assertEqual(label, "os:environ.STYLE")
+
+    def test_a_worker_assigns_no_variable_of_a_library(self):
+        self.load_with_library("pass")
+        label = f"{labels.LIBRARY}imaging:MODE"
+        used = {**usage.make_empty(), "assigned": {label: usage.pack_assignment(None)}}
+        self.assertEqual(self.variables.find_unassignable(used, self.own_node, is_guest=False), label)
+
+    def test_the_thread_of_an_earlier_node_is_traced(self):
+        self.load("GAIN = 1\ndef read(): return GAIN\ndef run(self, text): text.submit(read).result()")
+        with concurrent.futures.ThreadPoolExecutor(1) as pool:
+            self.assertEqual(self.serve(pool), "")
+            self.own.GAIN = 2
+            self.assertEqual(self.serve(pool), "other my_code.GAIN")
 
     def test_the_fields_of_a_librarys_dataclass_count(self):
         self.load("OPTIONS = None\ndef run(self, text): return OPTIONS")

@@ -235,7 +235,7 @@ class Pack(unittest.TestCase):
         known = {"2**30 // 4": 1 << 28, "-1 / 4": -0.25, "[1] * 2": [1, 1], "{'a': (1, {not 0})}": {"a": (1, {True})}}
         unknown = dict.fromkeys(("f()", "x + 1", "1 / 0", "1 @ 2", "{**a}", "[]"), literals.UNKNOWN)
         for source, value in {**known, **unknown}.items():
-            self.assertEqual(literals._evaluate(ast.parse(source, mode="eval").body), value, source)
+            self.assertEqual(literals.evaluate(ast.parse(source, mode="eval").body), value, source)
 
 
 class TurnedOff(case.Connected):
