@@ -94,7 +94,7 @@ class PartnerLink:
         assert self._job is not None
         self._dispatcher.post(events.JobActive(self._job.job.id))
 
-    def receive(self, saved_seconds: float, waited_seconds: float) -> list[torch.Tensor]:
+    def receive(self, saved_seconds: float, waited_seconds: float, is_trial: bool = False) -> list[torch.Tensor]:
         """Returns the outputs of the worker's answer. The seconds are those of events.RowsMissing, before this call."""
         start = time.perf_counter()
         seconds = 0.0
@@ -105,6 +105,10 @@ class PartnerLink:
             decoded: steps.Answer = payload.decode(answer)
             if decoded["observed"] is not None:
                 self._compare_observed(decoded["observed"])
+            if is_trial:  # A later node could read what a patch has stored, and would find only ComfyUI's rows.
+                used = decoded["observed"] and decoded["observed"]["variables"]
+                for label in (*used["assigned"], *used["filled"]) if used else ():
+                    raise self._refuse(f"a patch that writes the variable {labels.show(label)}")
             return list(decoded["outputs"])
 
     def confirm_wait(self, saved_seconds: float, waited_seconds: float) -> None:

@@ -97,7 +97,7 @@ class PatchedRows(SharedRows):
     def _compare(self, step: Step, whole: Outputs, tried: dict[Hashable, Part], step_seconds: float) -> None:
         expected = [(part.images, index) for part in tried.values() for index in part.conditions]
         start = time.perf_counter()
-        outputs = self._links[0].receive(MAX_STEP_WAIT * step_seconds, 0.0)
+        outputs = self._links[0].receive(MAX_STEP_WAIT * step_seconds, 0.0, is_trial=True)
         self._waited_fraction += (time.perf_counter() - start) / (step_seconds * self._total_steps)
         self._check_shapes(outputs, [step.x[images] for images, _ in expected])
         dtype = step.model.manual_cast_dtype or step.model.get_dtype()

@@ -79,8 +79,9 @@ class Keys:
         is_known = history is not None and history.has_known_loader
         if model not in self._models:
             classes = set(map(type, model_state.list_parts(model)))
-            if not is_known and (layers := sorted(filter(pack_code.is_of_pack, classes), key=repr)):
-                raise NoKey(provenance.describe_unknown(layers[0]))
+            of_packs = [cls for cls in classes if issubclass(cls, torch.nn.Module) and pack_code.is_of_pack(cls)]
+            if of_packs and not is_known:
+                raise NoKey(provenance.describe_unknown(min(of_packs, key=repr)))
             bases = frozenset(base for cls in classes for base in _list_own_classes(cls))
             modules = sorted((cls for cls in bases if issubclass(cls, torch.nn.Module)), key=repr)
             self._models[model] = _ModelCode(bases, provenance.CodeWatch(modules, (), pack_code.remove_wrappers))

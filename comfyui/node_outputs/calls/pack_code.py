@@ -64,6 +64,11 @@ def remove_wrappers(code: Any) -> Any:
     return code
 
 
+def only_forwards(code: types.CodeType) -> bool:
+    """Returns whether code wraps a layer's forward, and at most stores its arguments for the layers inside that one."""
+    return code.co_name == "forward" and bool(_name_called_variable(code))
+
+
 def _has_same_defaults(wrapper: types.FunctionType, wrapped: Any) -> bool:
     return repr(wrapper.__defaults__) == repr(getattr(inspect.unwrap(wrapped), "__defaults__", None))
 

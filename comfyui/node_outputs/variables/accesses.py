@@ -23,6 +23,7 @@ from typing import Any
 
 import torch
 
+from ..calls import pack_code
 from . import bytecode, content, environment, labels, libraries, model_caches
 
 MAX_VISITS = 8  # Of code whose variables depend on its arguments, as those of an inherited method do.
@@ -124,7 +125,7 @@ class Accesses:
         self._visit(self._instance, bytecode.Line(attributes=set(names)))
 
     def needs_lines(self, code: types.CodeType) -> bool:
-        return self._program.modules.is_pack_file(code.co_filename)
+        return self._program.modules.is_pack_file(code.co_filename) and not pack_code.only_forwards(code)
 
     def note_call(self, frame: types.FrameType) -> bool:
         code = frame.f_code

@@ -221,7 +221,10 @@ class Identities(unittest.TestCase):
         for build in (lambda m: setattr(m, "extra", layer()), lambda m: m.register_forward_hook(make_foreign())):
             self.assertEqual(Process(build=build).find_obstacle(), "")
             self.assertIn("another pack's", Process(loader=UnknownNode, build=build).find_obstacle())
-        process = Process()
+        config = make_foreign_class("Config")()
+        process = Process(loader=UnknownNode)
+        process.model.model.model_config = config
+        self.assertEqual(process.find_obstacle(), "")
         process.network.register_forward_hook(make_foreign())
         self.assertIn("another pack's", process.find_obstacle())
 

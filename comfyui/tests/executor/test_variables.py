@@ -123,6 +123,21 @@ class Variables(unittest.TestCase):
         self.variables.assign(used, self.own_node, "attic")
         return ""
 
+    def test_a_wrapper_that_only_stores_the_arguments_of_a_layer_changes_no_variable(self):
+        source = """
+            class Unit: options = None
+            def wrap(func):
+                def {name}(self, options):
+                    Unit.options = options
+                    return func(self, options)
+                return {name}
+            block = wrap(lambda self, options: options)
+            def run(self, text): block(self, [text, object])
+        """
+        for name, cause in (("forward", ""), ("decode", "changed my_code.Unit.options")):
+            self.load(source.format(name=name))
+            self.assertEqual(self.serve(), cause)
+
     def test_each_kind_of_change_is_found_and_a_second_one_keeps_the_node_in_comfyui(self):
         for name, source in (
             ("my_code.H", "H = []\ndef run(self, text): H.append(text)"),

@@ -263,6 +263,7 @@ class PacksNodes(SharedRig):
             "mixes": "node patch (RowPatch) gives another result if a step is divided. Bypass it",
             "closure": "node patch (RowPatch) keeps values",
             "variable": "CALLS",
+            "assignment": "last_output",
             "module": "node patch (RowPatch) keeps values",
         }.items():
             with self.subTest(habit):

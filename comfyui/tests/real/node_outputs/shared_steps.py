@@ -12,6 +12,7 @@ from one_pc.pc import SECOND_GPU
 from .pc import Case
 
 MAX_ERROR = 1e-4  # Of a pixel between 0 and 1, in float32.
+MAX_LEVELS = 2
 BOTH = ["this GPU", SECOND_GPU]
 OUTER_PATCHES = {
     "FreeU_V2": {},
@@ -79,8 +80,11 @@ class SharingCase(Case):
         self.tag = self.pc.make_tag()  # The cache then has nothing, and the image has no origin.
         alone, _ = self.compute(build, route="here")
         self.tag = self.pc.make_tag()
-        self.assertLessEqual(numpy.abs(shared.values - alone.values).max(), MAX_ERROR, shared.log)
+        self.assert_close(shared, alone)
         return shared
+
+    def assert_close(self, shared, alone):
+        self.assertLessEqual(numpy.abs(shared.values - alone.values).max(), MAX_ERROR, shared.log)
 
 
 class SharedSteps(SharingCase):
@@ -205,6 +209,13 @@ class SharedStepsWithPacks(SharingCase):
     def list_real_packs(cls):
         return [*super().list_real_packs(), *(cls.options.packs / name for name in cls.PACKS)]
 
+    def assert_close(self, shared, alone):
+        """Detailers and upscalers round their images to 8 bits, so a few pixels may differ by whole levels."""
+        errors = numpy.abs(shared.values - alone.values)
+        print(f"errors: mean {errors.mean():.1e}, max {errors.max():.1e}", end=" ")
+        self.assertLessEqual(errors.mean(), MAX_ERROR, shared.log)
+        self.assertLessEqual(errors.max(), MAX_LEVELS / 255 + MAX_ERROR, shared.log)
+
     def assert_all_shared(self, build):
         shared = self.assert_like_alone(build, BOTH)
         self.assertEqual(shared.gpus, [BOTH] * len(shared.gpus), shared.log)
@@ -243,13 +254,14 @@ class SharedStepsWithPacks(SharingCase):
         self.assert_only_first_shared(lambda g: add_tiled_upscale(g, g.load().render()), reason, min_pixels=512 * 512)
 
     def test_easy_uses_pipe(self):
-        self.assertEqual(self.compute(easy_pipe, seed=2)[1], BOTH)
+        first, gpus = self.compute(easy_pipe, seed=2)
+        self.assertEqual(gpus, BOTH, first.log)
         shared, _ = self.compute(easy_pipe)
         self.assertEqual(shared.gpus, [BOTH], shared.log)
         self.pc.comfy.post("/free", {"free_memory": True})
         alone, gpus = self.compute(easy_pipe, route="here")
         self.assertEqual(gpus, BOTH[:1])
-        self.assertLessEqual(numpy.abs(shared.values - alone.values).max(), MAX_ERROR)
+        self.assert_close(shared, alone)
 
     def test_an_ip_adapter_after_its_trial(self):
         def build(g):

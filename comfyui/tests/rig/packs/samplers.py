@@ -110,6 +110,8 @@ class RowPatch(nodes.Node):
                 model.model.diffusion_model.calls = getattr(model.model.diffusion_model, "calls", 0) + 1
             if habit == "variable":
                 CALLS.append(len(x))
+            if habit == "assignment":
+                RowPatch.last_output = output
             return output + is_negative * (output.mean(0) - output) if habit == "mixes" else output
 
         patched = model.clone()
