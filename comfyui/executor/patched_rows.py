@@ -59,7 +59,7 @@ class PatchedRows(SharedRows):
     def _sample(self, guider: Any, sigmas: torch.Tensor, *args: Any) -> torch.Tensor:
         self._total_steps = max(1, len(sigmas) - 1)
         latent = super()._sample(guider, sigmas, *args)
-        if self._modules is not None and self._modules != _identify_modules(guider.inner_model):
+        if self._modules is not None and self._modules != _identify_modules(guider.model_patcher):
             self._refuse(Reason.KEEPS_STATE(node=self.patch.node))
         if self._proof is not None and not self.refusal:
             self._proof.required = frozenset(self._required)
@@ -88,7 +88,7 @@ class PatchedRows(SharedRows):
         outputs = step.compute()
         if self._describe_state(step) != self._patch_state:  # The GPU still computes meanwhile.
             self._refuse(Reason.KEEPS_STATE(node=self.patch.node))
-        self._modules = self._modules or _identify_modules(step.model)
+        self._modules = self._modules or _identify_modules(self._guider.model_patcher)
         if is_sent:
             outputs[-1].flatten()[0].item()  # It waits for the GPU.
             self._try(lambda: self._compare(step, outputs, tried, time.perf_counter() - start))
@@ -127,7 +127,12 @@ def _name_part(step: Step, part: Part) -> Hashable:
     return repr([step.timestep.tolist(), tuple(step.x.shape), step.names, conditions, part])
 
 
-def _identify_modules(model: Any) -> Any:
-    """Returns something that changes when a patch stores a value in a module, as a cache of steps does."""
-    members = (vars(module).items() for module in model.diffusion_model.modules())
-    return [model_state.identify([value for name, value in each if model_settings.is_public(name)]) for each in members]
+def _identify_modules(patcher: Any) -> Any:
+    """Returns something that changes when a patch stores a value in a module of the model, or in one of its own."""
+    model = patcher.model
+    suspects = patches.list_suspects(patcher, patcher.model_options)
+    own = (each for each in model_state.list_reachable(suspects.values()) if isinstance(each, torch.nn.Module))
+    roots = [model.diffusion_model, *(each for each in own if each is not model)]
+    members = (item for root in roots for module in root.modules() for item in vars(module).items())
+    public = (value for name, value in members if model_settings.is_public(name))
+    return model_state.identify([list(value.values()) if type(value) is dict else value for value in public])

@@ -262,6 +262,7 @@ class PacksNodes(SharedRig):
         for habit, note in {
             "mixes": "node patch (RowPatch) gives another result if a step is divided. Bypass it",
             "closure": "node patch (RowPatch) keeps values",
+            "layer": "node patch (RowPatch) keeps values",
             "variable": "CALLS",
             "assignment": "last_output",
             "module": "node patch (RowPatch) keeps values",

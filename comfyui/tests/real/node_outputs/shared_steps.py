@@ -12,7 +12,9 @@ from one_pc.pc import SECOND_GPU
 from .pc import Case
 
 MAX_ERROR = 1e-4  # Of a pixel between 0 and 1, in float32.
-MAX_LEVELS = 2
+# Of 255. A detailer rounds its image to 8 bits before each face, and a sampling amplifies each flipped level.
+MAX_MEAN_LEVELS = 0.1
+MAX_LEVELS = 4
 BOTH = ["this GPU", SECOND_GPU]
 OUTER_PATCHES = {
     "FreeU_V2": {},
@@ -150,8 +152,9 @@ def add_power_lora(g):
     return g
 
 
-def add_ip_adapter(g, **inputs):
-    adapter = g.add("IPAdapterModelLoader", ipadapter_file="adapter.safetensors")
+def load_with_ip_adapter(g, **inputs):
+    g.load(ckpt_name="xl_attentive.safetensors")
+    adapter = g.add("IPAdapterModelLoader", ipadapter_file="narrow.safetensors")
     vision = g.add("CLIPVisionLoader", clip_name="vit.safetensors")
     image = g.add("EmptyImage", width=64, height=64, color=255)
     return g.patch("IPAdapterAdvanced", ipadapter=adapter, clip_vision=vision, image=image, **inputs)
@@ -210,11 +213,10 @@ class SharedStepsWithPacks(SharingCase):
         return [*super().list_real_packs(), *(cls.options.packs / name for name in cls.PACKS)]
 
     def assert_close(self, shared, alone):
-        """Detailers and upscalers round their images to 8 bits, so a few pixels may differ by whole levels."""
         errors = numpy.abs(shared.values - alone.values)
         print(f"errors: mean {errors.mean():.1e}, max {errors.max():.1e}", end=" ")
-        self.assertLessEqual(errors.mean(), MAX_ERROR, shared.log)
-        self.assertLessEqual(errors.max(), MAX_LEVELS / 255 + MAX_ERROR, shared.log)
+        self.assertLessEqual(errors.mean(), MAX_MEAN_LEVELS / 255, shared.log)
+        self.assertLessEqual(errors.max(), MAX_LEVELS / 255, shared.log)
 
     def assert_all_shared(self, build):
         shared = self.assert_like_alone(build, BOTH)
@@ -265,7 +267,7 @@ class SharedStepsWithPacks(SharingCase):
 
     def test_an_ip_adapter_after_its_trial(self):
         def build(g):
-            return add_ip_adapter(g.load(), start_at=0.3).render(steps=4)
+            return load_with_ip_adapter(g, start_at=0.3).render(steps=4)
 
         trial, gpus = self.compute(build, seed=2)
         self.assertEqual(gpus, BOTH[:1])
@@ -278,7 +280,7 @@ class SharedStepsWithPacks(SharingCase):
         def build(g, values):
             masks = [g.add("MaskToImage", mask=g.add("SolidMask", value=each, width=64, height=64)) for each in values]
             mask = g.add("ImageToMask", image=g.add("ImageBatch", image1=masks[0], image2=masks[1]), channel="red")
-            return add_ip_adapter(g.load(), attn_mask=mask).render(latent=g.make_latent(2))
+            return load_with_ip_adapter(g, attn_mask=mask).render(latent=g.make_latent(2))
 
         for values, gpus, reason in (((1.0, 0.0), BOTH[:1], "gives another result"), ((0.5, 0.5), BOTH, "patches")):
             self.assertIn(reason, self.compute(lambda g, values=values: build(g, values), seed=2)[0].log)

@@ -96,6 +96,8 @@ class RowPatch(nodes.Node):
 
     def run(self, model, habit):
         kept = []
+        layer = torch.nn.Identity()
+        layer.cache = {}
 
         def wrap(apply, arguments):
             x, sigma, inputs = arguments
@@ -110,6 +112,8 @@ class RowPatch(nodes.Node):
                 model.model.diffusion_model.calls = getattr(model.model.diffusion_model, "calls", 0) + 1
             if habit == "variable":
                 CALLS.append(len(x))
+            if habit == "layer":
+                layer.cache[len(layer.cache)] = output
             if habit == "assignment":
                 RowPatch.last_output = output
             return output + is_negative * (output.mean(0) - output) if habit == "mixes" else output

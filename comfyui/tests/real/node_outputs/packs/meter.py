@@ -62,6 +62,19 @@ def draw_further_files(small, files):
     }
 
 
+def draw_adapted_files(small, files):
+    """The narrow SDXL has no attention in the blocks that IPAdapter patches. This one has some in two of them."""
+    config = small.SmallXL({**small.UNET, "transformer_depth": [1, 1], "transformer_depth_output": [1, 1, 1, 1]})
+    config.set_inference_dtype(torch.float32, None)
+    unet = small.add_prefix("model.diffusion_model.", small.draw_weights(config.get_model({}).diffusion_model))
+    others = {name: each for name, each in files["checkpoints/xl"].items() if not name.startswith("model.")}
+    adapter = files["ipadapter/adapter"]
+    return {
+        "checkpoints/xl_attentive": {**others, **unet},
+        "ipadapter/narrow": {name: each[:32] if "_ip." in name else each for name, each in adapter.items()},
+    }
+
+
 class WriteModels:
     RETURN_TYPES = ()
     FUNCTION = "run"
@@ -79,6 +92,8 @@ class WriteModels:
         ):  # With dynamic VRAM, a new layer has no weights.
             files = small.draw_files(demo)
             files.update(draw_further_files(small, files))
+            if "IPAdapterAdvanced" in nodes.NODE_CLASS_MAPPINGS:
+                files.update(draw_adapted_files(small, files))
         for name, tensors in files.items():
             path = os.path.join(folder_paths.models_dir, name + ".safetensors")
             os.makedirs(os.path.dirname(path), exist_ok=True)
