@@ -146,7 +146,8 @@ class SharedNode:
             raise StaysWhole(Reason.COUPLED_ROWS(patch=f"the model {name}"))
         classes = (*type(guider).__mro__, *type(sampler).__mro__)
         function = getattr(sampler, "sampler_function", None)
-        for code in (*filter(pack_code.is_of_pack, classes), *filter(patches.is_of_pack, [function])):
+        has_own_loop = patches.is_of_pack(function) and not pack_code.only_hands_over_model(function)
+        for code in (*filter(pack_code.is_of_pack, classes), *([function] if has_own_loop else [])):
             raise StaysWhole(Reason.PACKS_SAMPLER(node=self._name, code=provenance.describe_unknown(code)))
 
     def _make_sampling(self, guider: Any, options: dict[str, Any], sigmas: Any, models: Models) -> SharedSampling:

@@ -15,7 +15,10 @@ import types
 from collections.abc import Container
 from typing import Any
 
+import torch
+
 from ...comfy_internals.host import provenance, speed
+from . import model_state
 
 OWN_ORIGINS = (provenance.COMFYUI, provenance.COMFYUI_NODES, provenance.DISTORCH)
 TRAINING_FILES = ("nodes_train.py",)  # The nodes of these files of comfy_extras write into weights.
@@ -69,6 +72,25 @@ def only_forwards(code: types.CodeType) -> bool:
     return code.co_name == "forward" and bool(_name_called_variable(code))
 
 
+def only_hands_over_model(function: Any) -> bool:
+    """Returns whether a sampler's function uses its model only as the first argument of one of ComfyUI's functions.
+
+    Impact Pack wraps some samplers in that way, to give them their noise.
+    """
+    if not isinstance(function, types.FunctionType) or not function.__code__.co_argcount:
+        return False
+    code = function.__code__
+    model = code.co_varnames[0]
+    text = _disassemble(code)
+    call = re.search(rf"LOAD_DEREF (\w+);LOAD_FAST {model};(?:LOAD_FAST|CALL)", text)
+    cells = {name: cell.cell_contents for name, cell in zip(code.co_freevars, function.__closure__ or ())}
+    is_only_use = len(re.findall(rf"\b{model}\b", text)) == 1
+    has_model = any(isinstance(each, torch.nn.Module) for each in model_state.list_reachable(cells.values()))
+    called = list(provenance.unwrap(cells.get(call[1]))) if call else []
+    is_comfyuis = bool(called) and provenance.is_comfyui_code(called[-1]) and not any(map(is_of_pack, called))
+    return is_comfyuis and is_only_use and not has_model
+
+
 def _has_same_defaults(wrapper: types.FunctionType, wrapped: Any) -> bool:
     return repr(wrapper.__defaults__) == repr(getattr(inspect.unwrap(wrapped), "__defaults__", None))
 
@@ -79,6 +101,14 @@ def _name_called_variable(code: types.CodeType) -> str:
 
     The function may first store arguments in attributes, as Easy-Use's wrapper of ComfyUI's transformer blocks does.
     """
+    arguments = "".join(f"LOAD_FAST {name};" for name in code.co_varnames)
+    call = f"{arguments}CALL(?:_FUNCTION)? {code.co_argcount};RETURN_VALUE None;"
+    match = re.fullmatch(rf"(?:{STORED_ARGUMENT})*LOAD_DEREF (\w+);{call}", _disassemble(code))
+    return match[1] if match else ""
+
+
+def _disassemble(code: types.CodeType) -> str:
+    """Returns a function's instructions in a form that is alike in all versions of Python."""
     text = ""
     for instruction in dis.get_instructions(code):
         value = instruction.argval
@@ -86,7 +116,4 @@ def _name_called_variable(code: types.CodeType) -> str:
             text += "".join(f"LOAD_FAST {name};" for name in (value if isinstance(value, tuple) else [value]))
         elif instruction.opname not in IDLE_INSTRUCTIONS:
             text += f"{instruction.opname} {value};"
-    arguments = "".join(f"LOAD_FAST {name};" for name in code.co_varnames)
-    call = f"{arguments}CALL(?:_FUNCTION)? {code.co_argcount};RETURN_VALUE None;"
-    match = re.fullmatch(rf"(?:{STORED_ARGUMENT})*LOAD_DEREF (\w+);{call}", text)
-    return match[1] if match else ""
+    return text

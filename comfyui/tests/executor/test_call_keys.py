@@ -436,6 +436,21 @@ class PackCode(unittest.TestCase):
         other_default.__defaults__ = (1,)
         self.assertIs(pack_code.remove_wrappers(other_default), other_default)
 
+    def test_a_packs_sampler_may_only_hand_its_model_to_one_of_comfyuis(self):
+        def stock(model, x, sigmas, noise=None):
+            pass
+
+        stock = move_to(comfy.samplers.__file__, stock)
+        for original, body, is_accepted in (
+            (stock, "noise = noise or x; return {call}", True),
+            (torch.no_grad()(stock), "return {call}", True),
+            (stock, "model.inner_model.cfg = 2; return {call}", False),
+            (stock, "change = lambda: model; return {call}", False),
+            (stock, "return original(model.inner_model, x, sigmas)", False),
+            (move_to("/custom_nodes/other/loops.py", stock), "return {call}", False),
+        ):
+            self.assertEqual(pack_code.only_hands_over_model(self.wrap(original, body)), is_accepted, body)
+
     def test_such_a_wrapper_of_a_models_code_keeps_its_key(self):
         original = comfy.latent_formats.Flux.process_out
         for body, has_key in (("cls.model = self; return {call}", True), ("return 2 * {call}", False)):

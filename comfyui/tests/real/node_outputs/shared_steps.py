@@ -239,6 +239,9 @@ class SharedStepsWithPacks(SharingCase):
         self.compute(lambda g: build(g, 1), route="here", seed=2)
         self.assert_all_shared(lambda g: build(g, 12))
 
+    def test_a_sampler_that_the_detailer_wraps(self):
+        self.assert_all_shared(lambda g: add_face_detailer(g, g.load().render(), sampler_name="dpmpp_2m_sde"))
+
     def test_no_face(self):
         self.assert_only_first_shared(lambda g: add_face_detailer(g, g.load().render(), 0), "has not called")
 
