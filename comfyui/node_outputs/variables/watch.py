@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import os
+import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
@@ -177,7 +178,7 @@ class VariableWatch:
             if name in self._growing and variable.is_keyed and after.entries is not None:
                 used["caches"][label] = sorted(after.entries)
                 used["filled"].append(label)
-            elif name not in self._keys:
+            elif name not in self._keys and not _holds_flags(variable):
                 used["read"][label] = after.digest
             used["altered"] += [label] if label in self._altered and after.digest else []
             return True
@@ -211,6 +212,11 @@ def _report_outdated(used: usage.Usage, label: str) -> None:
     used["filled"] = [each for each in used["filled"] if each != label]
     used["read"][label] = usage.OUTDATED
     used["altered"].append(label)
+
+
+def _holds_flags(variable: Variable) -> bool:
+    """Returns whether a pack has imported ComfyUI's flags. A worker has those that affect results, and its own rest."""
+    return variable.value is sys.modules["comfy.cli_args"].args
 
 
 def _is_initialised(variable: Variable, after: content.Content) -> bool:

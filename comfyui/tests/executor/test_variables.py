@@ -330,6 +330,12 @@ class Variables(unittest.TestCase):
             self.own.GAIN = 2
             self.assertEqual(self.serve(pool), "other my_code.GAIN")
 
+    def test_comfyuis_flags_may_differ_in_a_worker_but_a_node_must_not_change_them(self):
+        self.load("from comfy.cli_args import args\ndef run(self, text): args.listen = text or args.listen")
+        self.enterContext(mock.patch.dict(vars(comfy.cli_args.args)))
+        self.own.args = types.SimpleNamespace(**{**vars(comfy.cli_args.args), "port": 8188})
+        self.assertEqual([self.serve(""), self.serve("another")], ["", "changed my_code.args"])
+
     def test_the_fields_of_a_librarys_dataclass_count(self):
         self.load("OPTIONS = None\ndef run(self, text): return OPTIONS")
         options = dataclasses.make_dataclass("Options", ["gain"])
