@@ -295,6 +295,14 @@ class Listing(Case):
         self.assertEqual(self.list_absences(make_node("den"), make_node("attic")), {"attic": ""})
         self.assertEqual(self.list_absences(DEN, make_node("attic"))["attic"], gpus.NO_GPU)
 
+    def test_a_pc_without_a_gpu_holds_a_model_only_if_a_plan_has_reserved_memory(self):
+        """Its guest runs the setup's test only while the agent holds no model."""
+        for free, expected in ((8 << 30, False), (7 << 30, True)):
+            node = make_node("attic", direct_jobs="accepted")
+            node["devices"] = [{**node["devices"][0], "memory": 8 << 30, "free": free}]
+            (pc,) = self.list_gpus(node, own=None)
+            self.assertEqual(pc.holds_agents_model, expected)
+
     def test_keys_are_unique_and_survive_renumbering(self):
         def list_keys(*devices):
             return [gpu.key for gpu in self.list_gpus(make_node("attic", *devices))]

@@ -264,6 +264,7 @@ def _describe_pc(answer: Answer, node: Node, choices: Mapping[str, bool], cluste
         model=device.get("model", ""),
         is_on=is_on,
         memory_bytes=int(device.get("memory") or 0),
+        free_bytes=int(device.get("free") or 0),
         lost_cause=_find_lost_cause(device),
     )
 
