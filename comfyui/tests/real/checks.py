@@ -40,6 +40,7 @@ import speed_nodes
 import tab_states
 import templates
 import timing
+import unequal_gpus
 import visitor
 import workflow_check
 import workflows
@@ -685,6 +686,7 @@ ORDER = {
     Workflows: 10,
     Borrowing: 10,
     queue_ahead.QueueAhead: 400,
+    unequal_gpus.UnequalGPUs: 60,
     other_pcs.OtherPCs: 90,
     ServedPrompts: 150,
     GuestPrompts: 150,
