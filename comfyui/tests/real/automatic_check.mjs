@@ -30,6 +30,8 @@ try {
   await button(`Run on ${gpu}`).waitFor();
   await press(page, button("Exclude it"));
   await button(`Run on ${gpu}`).waitFor({ state: "detached" });
+  // "Check again" precedes "Exclude it", so Tab would first visit all of ComfyUI's page.
+  await tab.locator("[data-pc-check=excluded] .distorch-gpu-name").focus();
   await press(page, button("Check again"));
   await tab.locator("[data-pc-check=checked]").waitFor();
   await page.screenshot({ path: join(out, "check-passed.png") });
