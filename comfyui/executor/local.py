@@ -56,7 +56,8 @@ def make_held(outputs: Outputs, needed: Collection[int]) -> Held:
     for socket in needed:
         with contextlib.suppress(Exception):  # ComfyUI reports the error when a node reads that value.
             plain[socket] = [dict(value) if _is_lazy_mapping(value) else value for value in outputs[socket]]
-    return Held(plain, find_data_sockets(plain))
+    sockets = find_data_sockets(plain)
+    return Held(plain, sockets, data_bytes=values.count_bytes(plain) if len(sockets) == len(plain) else None)
 
 
 def _is_lazy_mapping(value: Any) -> bool:

@@ -45,6 +45,7 @@ _OVERLAY = "the executor has the user's prompt, and follows the rewritten one"
 _WRAPPED = "a loader is replaced only if no other pack has wrapped it"
 _FOREIGN_MERGE = "a model is recorded if another pack has replaced it"
 _CACHED_CALL = "a child observes this call"
+_SENT_SAMPLING = "a partner rebuilds a sampling from its data"
 _EARLY_NODES = "nodes run outside the executor's order"
 _GPU_BUDGET = "a worker divides its memory with ComfyUI"
 _HANDOVER = "a shared prompt drops ComfyUI's own models from its cache"
@@ -295,6 +296,8 @@ _SWITCH_READS = [
         "get_output_from_returns(return_values, obj)"),
     *declare(Feature.LOOKAHEAD, Use.READ, "it selects a prompt's keys in the caches", "comfy_execution.utils",
         "current_prompt_id"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "an adopted node reports its steps", "comfy_execution.utils",
+        "CurrentNodeContext"),
     *declare(Feature.LOOKAHEAD, Use.READ, "the hooks follow ComfyUI's executor, and a child has its own", _EXECUTOR,
         "__init__(server, cache_type=, cache_args=)", "reset()", ".cache_type", ".caches", ".runs"),
     *declare(Feature.LOOKAHEAD, Use.READ, "a prompt restarts elsewhere after it has run out of memory", _MANAGEMENT,
@@ -355,6 +358,8 @@ _SWITCH_READS = [
         "cleanup_prefetch_queues()"),
     *declare(Feature.LOOKAHEAD, Use.READ, "a repeated block must not get its LoRA twice", "comfy.ops",
         "._prefetch", ".xfer_dest", ".signature", ".resident", "._lowvram_function"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "a dequantised NVFP4 layer needs no scale of all tokens", "comfy.ops",
+        "._full_precision_mm optional"),
     *declare(Feature.LOOKAHEAD, Use.READ, _IN_PLACE, "torch._C", "_storage_Use_Count"),
     *declare(Feature.LOOKAHEAD, Use.READ, _IN_PLACE, "torch:Tensor", "_use_count"),
     *declare(Feature.PACK, Use.READ, "a block's arguments are nested", "torch.utils", "_pytree"),
@@ -415,6 +420,9 @@ _NODE_OUTPUTS = [
         "SAMPLERS", "SCHEDULERS"),
     *declare(Feature.NODE_OUTPUTS, Use.READ, "it runs before the call", "comfy.sample", "sample optional"),
     *declare(Feature.NODE_OUTPUTS, Use.READ, "it runs before the call", "comfy.samplers", "sample optional"),
+    *declare(Feature.NODE_OUTPUTS, Use.READ, _SENT_SAMPLING, "comfy.samplers:CFGGuider", "__init__(model_patcher)",
+        "sample(noise, latent_image, sampler, sigmas, denoise_mask=, ..., seed=)", ".original_conds"),
+    *declare(Feature.NODE_OUTPUTS, Use.READ, _SENT_SAMPLING, "comfy.clip_vision", "Output"),
     *declare(Feature.NODE_OUTPUTS, Use.READ, "a key covers the changes of a model", _PATCHER,
         ".patches", ".hook_patches", ".forced_hooks", ".backup", ".object_patches_backup"),
     *declare(Feature.NODE_OUTPUTS, Use.READ, "a key follows a model that a node loads again and compiles", _PATCHER,

@@ -40,7 +40,7 @@ REPEATED = (events.SettingsRead, events.ClusterRead, events.QueueRead, events.Ti
 REPEATED += (events.TurnReached, events.GPUChosen, events.AnswerMissing)
 
 
-def _describe_gpu(name, is_local, is_absent, has_agents_model, equals_own):
+def _describe_gpu(name, is_local, is_absent, has_agents_model, equals_own, slot_rate):
     return gpus.GPU(
         name,
         gpus.Identity(name, name, "", ""),
@@ -51,6 +51,7 @@ def _describe_gpu(name, is_local, is_absent, has_agents_model, equals_own):
         is_local=is_local,
         memory_bytes=12 << 30,
         free_bytes=(4 if has_agents_model else 12) << 30,
+        slot_rate=slot_rate,
         uuid=name if is_local else "",
         accepts_guests=not is_local,
     )
@@ -82,6 +83,7 @@ class World:
         self.loads = collections.Counter()  # By GPU.
         self.loaded = {}  # By GPU: the process that holds a model there, and that model.
         self._copied_at = {}  # By GPU and model.
+        self._read_at = {}  # By model: the time at which the file cache of ComfyUI's PC has its file.
         # The coordinator knows only these.
         self._rated_slowdowns = {gpu.name: gpu.slowdown * household.forecast_error for gpu in household.gpus}
         self._plans = Plans()
@@ -222,7 +224,10 @@ class World:
             return 0.0
         self.loaded.pop(gpu.name, None)
         self._copied_at.setdefault((gpu.name, model), self.now + model.copy_seconds)
-        return self._find_copy_seconds(gpu, model) + model.load_seconds
+        if not gpu.is_local:
+            return self._find_copy_seconds(gpu, model) + model.load_seconds
+        read_at = self._read_at.setdefault(model, self.now + model.read_seconds)
+        return max(0.0, read_at - self.now) + model.load_seconds - model.read_seconds
 
     def end_load(self, gpu, process, model):
         self.loads[gpu.name] += self.loaded.get(gpu.name) != (process, model)
@@ -292,7 +297,7 @@ class World:
         """Returns the arguments of _describe_gpu."""
         has_agents_model = self.loaded.get(gpu.name, (None,))[0] == AGENT
         equals_own = self._rated_slowdowns[gpu.name] == self._rated_slowdowns[self.household.gpus[0].name]
-        return gpu.name, gpu.is_local, self.is_reported_lost(gpu), has_agents_model, equals_own
+        return gpu.name, gpu.is_local, self.is_reported_lost(gpu), has_agents_model, equals_own, gpu.slot_rate
 
     def _estimate(self, action):
         """The coordinator knows each GPU's general speed, but not how well it suits a model."""
