@@ -58,6 +58,7 @@ class Finding(NamedTuple):
     other_cause: str
     is_measured: bool = True  # If not, the node's result is lost or malformed, and other_cause names that node.
     is_divided: bool = False  # ComfyUI's side has come from a team of tokens, to which this GPU belongs.
+    has_other_inputs: bool = False  # The two sides have not computed the same step.
 
     @property
     def verdict(self) -> Verdict:
@@ -66,7 +67,8 @@ class Finding(NamedTuple):
     @property
     def is_wrong_division(self) -> bool:
         """Another possible cause does not excuse a division, because turning it off costs only time."""
-        return self.is_divided and self.is_measured and self.verdict is not Verdict.PASSED
+        is_comparable = self.is_measured and not self.has_other_inputs
+        return self.is_divided and is_comparable and self.verdict is not Verdict.PASSED
 
 
 class Checker:
@@ -167,7 +169,8 @@ class Checker:
                 log.debug("distorch: cannot compare a result of the check on %s", job.gpu, exc_info=True)
                 findings.append(Finding(None, 0.0, graph.describe_node(job.item.prompt, node), is_measured=False))
             else:
-                finding = finding._replace(other_cause=cause or finding.other_cause)
+                has_other_inputs = finding.has_other_inputs or cause == model_changes.CHANGED_FILE
+                finding = finding._replace(other_cause=cause or finding.other_cause, has_other_inputs=has_other_inputs)
                 findings.append(_note_team(finding, teams[node], job.gpu) if node in teams else finding)
         samplers = {node for node in job.reference.nodes & repeat.nodes.keys() if own.nodes[node].first_steps}
         has_fault = any(each.verdict is Verdict.FAILED or each.is_wrong_division for each in findings)
@@ -317,22 +320,25 @@ def _compare_forwards(own: OwnResult, steps: Any, is_equal: bool) -> Finding:
     limit = verdict.find_limit(model.blocks, model.arithmetic, is_equal)
     if error is not None and error <= limit:
         return Finding(error, limit, "")
-    cause = model.other_cause or _find_other_inputs(expected, found) or _find_other_code(model)
+    other_inputs = _find_other_inputs(expected, found)
+    cause = model.other_cause or other_inputs or _find_other_forward(expected, found) or _find_other_code(model)
     if not cause and model.has_rounded_guidance and not is_equal and verdict.is_within_guidance_rounding(error):
         cause = "the rounding of the guidance value"
-    return Finding(error, limit, cause)
+    return Finding(error, limit, cause, has_other_inputs=bool(other_inputs))
 
 
 def _find_other_inputs(own: Forward, other: Forward) -> str:
     if own["model"] != other["model"]:
         return "a LoRA or a model setting that changes between runs"
-    if cause := own["other_cause"] or str(other["other_cause"])[:MAX_CAUSE_CHARACTERS]:
-        return cause
     if own["conditions"] != other["conditions"]:
         return "a conditioning that changes between runs"
     has_same_latent = call_results.is_close("noise", own["x"], other["x"])
     has_same_sigma = call_results.is_close("sigmas", own["sigma"], other["sigma"])
     return "" if has_same_latent and has_same_sigma else "a noise or a schedule that changes between runs"
+
+
+def _find_other_forward(own: Forward, other: Forward) -> str:
+    return own["other_cause"] or str(other["other_cause"])[:MAX_CAUSE_CHARACTERS]
 
 
 def _find_other_code(own: OwnModel) -> str:

@@ -47,6 +47,7 @@ class Divisions:
 
     def record_failure(self, gpu: GPU, model: str, division: str, error: float | None) -> None:
         outcome = Outcome(gpu.identity, model, division, "division", False, error, time.time())
+        open_store().forget_passes(gpu.identity, model)  # The GPU may have become faulty since.
         open_store().record(outcome)
         log.warning("distorch: %s See the distorch tab.", status.describe_outcome(outcome))
         for line in self.describe_images(gpu):  # A report keeps the warnings, and a file's name may quote a prompt.

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from ..prompts import graph, sizes
 from ..scheduler.queued import Queued
 from ..scheduler.workers.job import Teams
-from ..workers.planning import files
+from ..workers.planning import files, version_keys
 
 
 class ModelFile(NamedTuple):
@@ -40,12 +40,12 @@ def describe_setup(item: Queued, sampler: str) -> str:
 def describe_patches(item: Queued) -> str:
     """Returns a digest of the classes before the samplers, and of the files and menus that build their MODELs.
 
-    Numbers such as a LoRA's strength do not count, because they choose no other code.
+    Numbers and texts do not count, because they choose no other code. A pack's loader may have the prompt's text.
     """
     samplers = item.plan.loaders
     classes = {item.prompt[node]["class_type"] for node in graph.ancestors(item.prompt, samplers)}
-    inputs = (item.prompt[node]["inputs"] for sampler in samplers for node, _ in _list_model_links(item, sampler))
-    choices = {f"{name}={given}" for each in inputs for name, given in each.items() if isinstance(given, str | bool)}
+    makers = (item.prompt[node] for sampler in samplers for node, _ in _list_model_links(item, sampler))
+    choices = {choice for maker in makers for choice in version_keys.list_choices(maker)}
     return graph.digest([sorted(classes), sorted(choices)])
 
 

@@ -130,6 +130,11 @@ class Store:
             outdated = [o for o in own if o.model in failed or o.source == "built-in"]
             self._write([o for o in self.list_outcomes() if o not in outdated])
 
+    def forget_passes(self, pc: Identity, model: str) -> None:
+        """Makes a GPU's checks with a model due again."""
+        with self._lock:
+            self._write([o for o in self.list_outcomes() if not (o.has_passed and (o.pc, o.model) == (pc, model))])
+
     def _read_stamp(self) -> tuple[int, ...]:
         try:
             status = os.stat(self._file.path)

@@ -36,7 +36,7 @@ SAMPLE = {"comfy.sample.sample": "a pack's"}  # See ReplacedCode.describe.
 class LoraLoader:
     @classmethod
     def INPUT_TYPES(cls):
-        return {"required": {"strength_model": ("FLOAT",)}}
+        return {"required": {"strength_model": ("FLOAT",)}, "optional": {"text": ("STRING",)}}
 
 
 def add_lora(strength):
@@ -360,6 +360,23 @@ class Divisions(WithChecker):
         self.assertFalse(self.is_refused(lora=lora, **self.make_latent(1024)))
         self.checker.act(self.GPU.name, status.AGAIN)
         self.assertFalse(self.is_refused(**self.make_latent(1024)))
+
+    def test_a_failure_covers_another_text_of_the_models_node(self):
+        self.find_wrong()
+        self.assertTrue(self.is_refused(lora=graph.with_inputs(add_lora(0.5)["lora"], {"text": "a cat"})))
+
+    def test_a_wrong_step_makes_a_gpu_repeat_the_check_that_it_has_passed(self):
+        self.offer()
+        self.answer()
+        self.find_wrong()
+        self.assertTrue(self.offer())
+        self.answer(1.4)
+        self.assertEqual(self.read(), ("excluded", 3))
+
+    def test_a_step_with_other_inputs_blames_no_division(self):
+        self.divide()
+        self.answer(1.4, conditions="other")
+        self.assertEqual((self.is_refused(), self.read()[1]), (False, 1))
 
     def test_a_failure_names_only_the_divided_images_of_its_workflow(self):
         prompts = {"first": add_lora(1.0), "whole": add_lora(0.7), "later": add_lora(0.5), "other": {}}

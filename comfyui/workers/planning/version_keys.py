@@ -83,6 +83,13 @@ def read_input_types(cls: Any) -> Mapping[str, str]:
     return {name: str(kind) if isinstance(kind, str) else "COMBO" for name, (kind, *_) in declared.items()}
 
 
+def list_choices(node: graph.Node) -> list[str]:
+    """Returns a node's constant files, menus and booleans, each as "name=value". A free text is none of those."""
+    kinds = read_input_types(nodes.NODE_CLASS_MAPPINGS.get(node["class_type"]))
+    inputs = ((name, given) for name, given in node["inputs"].items() if kinds.get(name) not in FREE_TYPES)
+    return [f"{name}={given}" for name, given in inputs if isinstance(given, str | bool)]
+
+
 def _is_linked_choice(plan: JobPlan, kind: str | None, link: graph.Link) -> bool:
     """Returns whether a link may carry a menu's value or a boolean. kind is None for an undeclared input."""
     source, socket = link
