@@ -14,6 +14,7 @@ import execution
 
 from ..prompts import graph
 from ..scheduler import actions, events
+from ..scheduler.placement import reuse
 from ..scheduler.queued import Held, Inputs, Outputs, Queued
 from ..scheduler.state import State
 from ..workers.planning import files
@@ -43,8 +44,14 @@ class EarlyInputs:
         if held is None:
             return None
         if held.is_reused:  # The core has checked it. A check and Run on must compute on their own GPUs.
-            return None if self._running.run_on else held.outputs
+            return None if self._running.run_on else local.copy_data(held.outputs)
         return held.outputs if local.is_current(held, self._running.prompt[node], inputs) else None
+
+    def keep_result(self, node: str, outputs: Outputs) -> None:
+        """Gives the core a copy of the outputs of a node that has just run, if a later prompt could continue them."""
+        is_kept = self._dispatcher.query(lambda state: reuse.is_kept(state, self._running, node))
+        if held := local.make_reusable(outputs, reuse.MAX_NODE_BYTES) if is_kept else None:
+            self._dispatcher.post(events.OutputsHeld({self._running.plan.digests[node]: held}, are_copies=True))
 
     def compute_own(self, nodes: Collection[str]) -> None:
         """Runs the nodes whose data the running prompt's job needs before it can start."""

@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import sys
+import types
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
 from typing import Any
 
@@ -56,8 +57,23 @@ def make_held(outputs: Outputs, needed: Collection[int]) -> Held:
     for socket in needed:
         with contextlib.suppress(Exception):  # ComfyUI reports the error when a node reads that value.
             plain[socket] = [dict(value) if _is_lazy_mapping(value) else value for value in outputs[socket]]
-    sockets = find_data_sockets(plain)
-    return Held(plain, sockets, data_bytes=values.count_bytes(plain) if len(sockets) == len(plain) else None)
+    return Held(plain, find_data_sockets(plain))
+
+
+def copy_data(outputs: Outputs) -> Outputs:
+    """Returns outputs that share no memory with the original. The copy of a slice has only that slice's values."""
+    reader = values.Reader(values.count_bytes(outputs))
+    values.write(outputs, types.SimpleNamespace(write=reader.feed))  # type: ignore[arg-type]
+    copied: Outputs = reader.decode(comfy.model_management.get_torch_device())
+    return copied
+
+
+def make_reusable(outputs: Outputs, max_bytes: int) -> Held | None:
+    """Returns a copy of outputs for later prompts. It is None for objects, large data, and data that stays on a GPU."""
+    if comfy.model_management.intermediate_device().type != "cpu" or not values.is_data(outputs):
+        return None
+    size = values.count_bytes(outputs)
+    return Held(copy_data(outputs), frozenset(range(len(outputs))), copied_bytes=size) if size <= max_bytes else None
 
 
 def _is_lazy_mapping(value: Any) -> bool:

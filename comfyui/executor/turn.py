@@ -137,6 +137,9 @@ class Turn(progress.ProgressHandler):
                 return outputs, {}, False, False
             self._computed.add(node)
             result = await self._compute_or_stop(node, call, instance, inputs)
+        if node in self._plan.sampled and not any(result[1:]):  # It shows nothing, and has finished.
+            with logging_errors():
+                self._early_inputs.keep_result(node, result[0])
         if self._plan.movable and node in self._plan.loaders and node not in self.running.first_run.reused:
             self._report_sampling(node)
         return result

@@ -361,6 +361,7 @@ class RAMNeeded(Event):
 class OutputsHeld(Event):
     outputs: Mapping[str, Held]  # By the digests of their nodes.
     is_of_running: bool = True  # Otherwise they are of a queued prompt.
+    are_copies: bool = False  # They are only for later prompts, if the running one succeeds.
 
 
 @dataclass(frozen=True)

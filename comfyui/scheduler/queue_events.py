@@ -78,6 +78,7 @@ def free(state: State, event: events.FreeRequested) -> None:
     else:
         state.deferred_free = None
         preloads.cancel_all(state)
+        reuse.forget_all(state)
         state.pool.unload()
         state.routing.loaded = {}
 

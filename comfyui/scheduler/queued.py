@@ -43,8 +43,12 @@ class Held:
     sockets: frozenset[int] | None  # Those that hold only data, or None if a child cannot use any.
     inputs: Inputs | None = None  # The inputs from which it was computed early.
     stamps: dict[str, tuple[int, ...]] = dataclasses.field(default_factory=dict)  # Of the files that it named then.
-    data_bytes: int | None = None  # It is None unless all outputs are data.
-    is_reused: bool = False  # ComfyUI takes these outputs of an earlier prompt instead of running the node.
+    copied_bytes: int = 0  # It is set if the outputs are a copy that no node has received.
+
+    @property
+    def is_reused(self) -> bool:
+        """Whether ComfyUI takes a further copy of these outputs of an earlier prompt, instead of running the node."""
+        return self.copied_bytes > 0
 
 
 class EarlierResults(NamedTuple):
@@ -191,6 +195,7 @@ class Running:
     partner_obstacle: str = ""  # A clause on why ComfyUI computes all further steps alone.
     whole_reason: str = ""  # A clause on why ComfyUI has computed one of its samplings alone. See events.Whole.
     may_share_later: bool = False  # Such a reason was temporary.
+    copies: dict[str, Held] = dataclasses.field(default_factory=dict)  # By digest. See placement/reuse.py.
     waited_seconds: float = 0.0  # For results that had not arrived.
     offered: set[str] = dataclasses.field(default_factory=set)  # The digests of its nodes that have run.
 

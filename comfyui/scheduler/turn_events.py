@@ -187,6 +187,9 @@ def _continue_if_loading(state: State, job: Job) -> None:
 
 
 def hold_outputs(state: State, running: Running, event: events.OutputsHeld) -> None:
+    if event.are_copies:
+        running.copies.update(event.outputs)
+        return
     if event.is_of_running:
         running.offered.update(event.outputs)
     state.held = {**state.held, **event.outputs}
@@ -270,7 +273,7 @@ def end(state: State, running: Running, event: events.PromptEnded) -> None:
     _learn_times(state, running, event)
     route_learning.learn(state, running, event)
     if event.is_success:
-        reuse.keep(state, item)
+        reuse.keep(state, running)
     if not event.is_success:
         inputs.forget_failing_classes(state, plan)
     if running.job is not None:

@@ -344,6 +344,7 @@ _SWITCH_READS = [
     *declare(Feature.LOOKAHEAD, Use.READ, "a job can be cancelled", "nodes", "interrupt_processing(value=)"),
     *declare(Feature.LOOKAHEAD, Use.READ, "Cancel reaches a node that runs early", _MANAGEMENT,
         "interrupt_current_processing(value=)"),
+    *declare(Feature.LOOKAHEAD, Use.READ, "only results in RAM are kept", _MANAGEMENT, "intermediate_device()"),
     *declare(Feature.LOOKAHEAD, Use.READ, "a child loads a model before Run", _MANAGEMENT, _LOAD_MODELS),
     *declare(Feature.LOOKAHEAD, Use.READ, "a forecast needs ComfyUI's memory", _MANAGEMENT, "total_ram", "total_vram"),
     *declare(Feature.LOOKAHEAD, Use.READ, _GPU_BUDGET, "comfy.memory_management", "aimdo_enabled"),

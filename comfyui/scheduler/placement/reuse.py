@@ -8,12 +8,11 @@ ComfyUI's cache has only the latest prompt, so it would sample any other image o
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Iterable
 
 from ...prompts import graph
 from ...prompts.plan import Plan
-from ..queued import EarlierResults, Queued
+from ..queued import EarlierResults, Queued, Running
 from ..state import WINDOW, State
 from . import situations
 
@@ -21,25 +20,27 @@ MAX_BYTES = 256 << 20  # Of all kept outputs. A decoded image of one megapixel h
 MAX_NODE_BYTES = MAX_BYTES // 4  # A decoded video has more, so only its latent is kept.
 
 
-def keep(state: State, item: Queued) -> None:
-    """Keeps the outputs of a prompt that has succeeded, if running their nodes again would give the same values."""
-    if not situations.is_automatic(state, item):
-        return
+def is_kept(state: State, item: Queued, node: str) -> bool:
+    """Returns whether ComfyUI should copy a node's outputs for later prompts, before another node can change them.
+
+    ComfyUI notices only a replaced file of this PC, and then empties its cache and these results.
+    """
     plan = item.plan
-    outputs = {}
-    impure = set()
-    for node in sorted(plan.shareable & plan.sampled):
-        held = state.held.get(plan.digests[node])
-        is_small = held is not None and held.data_bytes is not None and held.data_bytes <= MAX_NODE_BYTES
-        if held is not None and is_small and _is_repeatable(plan, node):
-            outputs[plan.digests[node]] = dataclasses.replace(held, is_reused=True)
-            ancestors = graph.ancestors(plan.prompt, [node])
-            impure |= {plan.digests[each] for each in ancestors if not plan.classes[each].is_pure}
+    is_result = node in plan.shareable and node in plan.sampled
+    return is_result and situations.is_automatic(state, item) and not plan.remote_files and _is_repeatable(plan, node)
+
+
+def keep(state: State, running: Running) -> None:
+    """Keeps the copied outputs of a prompt that has succeeded."""
+    plan = running.item.plan
+    outputs = running.copies
     if not outputs:
         return
+    ancestors = graph.ancestors(plan.prompt, [node for node in plan.prompt if plan.digests[node] in outputs])
+    impure = {plan.digests[node] for node in ancestors if not plan.classes[node].is_pure}
     kept = [each for each in state.earlier_results if each.outputs.keys() != outputs.keys()]
     kept = [*kept, EarlierResults(outputs, _list_results(plan), frozenset(impure))][-WINDOW:]
-    while sum(held.data_bytes or 0 for each in kept for held in each.outputs.values()) > MAX_BYTES:
+    while sum(held.copied_bytes for each in kept for held in each.outputs.values()) > MAX_BYTES:
         del kept[0]
     state.earlier_results = kept
 
@@ -65,6 +66,11 @@ def forget_outdated(state: State, item: Queued) -> None:
     state.earlier_results = [each for each in state.earlier_results if each.impure_ancestors <= nodes]
     lost = {digest for each in outdated for digest in each.outputs}
     state.held = {digest: held for digest, held in state.held.items() if not held.is_reused or digest not in lost}
+
+
+def forget_all(state: State) -> None:
+    state.earlier_results = []
+    state.held = {digest: held for digest, held in state.held.items() if not held.is_reused}
 
 
 def _list_results(plan: Plan) -> frozenset[str]:

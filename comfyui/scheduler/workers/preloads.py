@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from ...prompts import graph
 from ...prompts.plan import NO_JOB, PRELOAD_NODE, Cut, Plan
 from ..placement import situations
 from ..queued import Queued
@@ -117,9 +118,17 @@ def conclude(state: State, job: Job) -> None:
         state.proven_loaders.remove(failed["class_type"])
         if job.failed_node not in _cut(state, job.plan, job.gpu).prompt:  # The other loaders get a second attempt.
             state.edit.tried.discard(job.gpu)
-    has_model = any(not loaders.isdisjoint(job.cut.prompt) for loaders in job.plan.loaders.values())
-    if has_model and not job.error and (child := state.pool.find_own(job.gpu)):
+    if _is_complete(job) and not job.error and (child := state.pool.find_own(job.gpu)):
         child.loaded = Loaded(job.plan.files, UNUSED)
         child.loaded_epoch = state.epoch
         state.switch.note_loaded(job.plan, job.gpu)
     jobs.drop(state, job, "it has ended")
+
+
+def _is_complete(job: Job) -> bool:
+    """Returns whether a preload has left no load before the first step, and no diffusion model or copy for later."""
+    plan = job.plan
+    waiting = job.own_plan.users_loaders.keys() - job.cut.prompt.keys()
+    first_samplers = [node for node in plan.prompt if node in plan.loaders][:1]
+    needed = set(graph.ancestors(plan.prompt, first_samplers)).union(*plan.loaders.values())
+    return not waiting if job.is_guest else waiting.isdisjoint(needed)

@@ -6,14 +6,17 @@
 import unittest
 from unittest import mock
 
+import torch
 from prompts import plan_of, unchanged
 from scripted import make_gpu
 
+from comfyui.executor import local
 from comfyui.executor.early_inputs import EarlyInputs
 from comfyui.executor.ways.adopted_job import AdoptedJob
+from comfyui.scheduler import events, queue_events
 from comfyui.scheduler.actions import Placement
 from comfyui.scheduler.gpus import Household
-from comfyui.scheduler.queued import EVERY_GPU, RUN_ON_KEY, Held, Queued
+from comfyui.scheduler.queued import EVERY_GPU, RUN_ON_KEY, EarlierResults, Held, Queued
 from comfyui.scheduler.state import State
 
 
@@ -24,11 +27,26 @@ class ForeignResults(unittest.TestCase):
         self.item = Queued("1", 1, unchanged(), plan_of(unchanged()), {})
 
     def test_a_check_computes_a_sampler_whose_earlier_result_is_held(self):
-        self.state.held = {self.item.plan.digests["sampler"]: Held([["latent"]], None, is_reused=True)}
+        self.state.held = {self.item.plan.digests["sampler"]: Held([["latent"]], None, copied_bytes=1)}
         early_inputs = EarlyInputs(self.dispatcher, self.item, lambda _: None)
         self.assertEqual(early_inputs.find_result("sampler", {}), [["latent"]])
         self.item.extra_data[RUN_ON_KEY] = EVERY_GPU
         self.assertIsNone(early_inputs.find_result("sampler", {}))
+
+    def test_a_kept_slice_holds_only_its_own_values(self):
+        frame = torch.rand(100, 3, 8, 8).movedim(1, -1)[:1]
+        held = local.make_reusable([[frame]], 1 << 20)
+        ((copied,),) = held.outputs
+        self.assertTrue(copied.equal(frame))
+        self.assertLessEqual(copied.untyped_storage().nbytes(), held.copied_bytes)
+        self.assertIsNone(local.make_reusable([[frame]], frame.nbytes - 1))
+
+    def test_free_memory_drops_the_kept_results_at_once(self):
+        held = {"digest": Held([["latent"]], None, copied_bytes=1)}
+        self.state.earlier_results = [EarlierResults(held, frozenset(held), frozenset())]
+        self.state.held = held
+        queue_events.free(self.state, events.FreeRequested({"free_memory": True}))
+        self.assertEqual((self.state.earlier_results, self.state.held), ([], {}))
 
     def test_only_a_child_on_an_equal_gpu_gets_no_remark_about_rounding(self):
         placement = Placement("attic", (), frozenset({"sampler"}), keeps_loaders=True)

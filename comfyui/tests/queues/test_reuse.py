@@ -4,7 +4,7 @@
 """A prompt that continues an earlier image gets that image's result. Each one is compared with ComfyUI alone."""
 
 from rig.scene import Scene
-from rig.workflows import STEPS, add_second_sampler, make_prompt, node
+from rig.workflows import STEPS, add_second_sampler, make_prompt, make_sampler, node, write_lora
 
 
 class ContinuedImages(Scene):
@@ -39,3 +39,30 @@ class ContinuedImages(Scene):
         self.comfyui.run(prompt)
         self.comfyui.run(make_prompt())
         self.assert_local(self.comfyui.run(add_second_sampler(prompt, "sampler")), 2 * STEPS)
+
+    def test_a_change_in_place_reaches_no_later_prompt(self):
+        prompt = make_prompt(halved=node("HalveInPlace", samples=["sampler", 0]))
+        for count in (2 * STEPS, STEPS, STEPS):
+            upscale = add_second_sampler(prompt, "halved")
+            result = self.comfyui.run(upscale)
+            self.assert_local(result, count)
+            self.assert_like_alone([upscale], [result])
+            self.run_on_both(make_prompt())
+
+    def test_an_image_is_sampled_again_after_its_lora_was_replaced(self):
+        path = self.rig.models / "loras" / "continued.safetensors"
+        write_lora(path)
+        lora = node("LoraLoaderModelOnly", model=["model", 0], lora_name=path.name, strength_model=1.0)
+        prompt = make_prompt(lora=lora, sampler=make_sampler(model=["lora", 0]))
+        self.comfyui.run(prompt)
+        self.run_on_both(make_prompt())
+        write_lora(path, seed=1)
+        upscale = add_second_sampler(prompt, "sampler")
+        result = self.comfyui.run(upscale)
+        self.assert_local(result, 2 * STEPS)
+        self.assert_like_alone([upscale], [result])
+
+    def run_on_both(self, prompt):
+        """Evicts the previous prompt from both caches."""
+        self.comfyui.run(prompt)
+        self.rig.alone.run(prompt)

@@ -5,7 +5,7 @@
 
 import math
 
-from prompts import node
+from prompts import node, sampler
 from scripted import SECOND_GPU, Script, node_error
 
 from comfyui.prompts.plan import PRELOAD_NODE
@@ -49,6 +49,19 @@ class EarlyLoaders(Script):
         self.assertEqual(nodes, ALL_LOADERS)
         self.end_job()
         self.assertTrue(self.has_chosen_model())
+
+    def test_a_gpu_whose_encoder_or_second_model_must_wait_does_not_count_as_loaded(self):
+        second = {
+            "refiner": packs_loader("refiner.safetensors"),
+            "second": sampler(model=["refiner", 0], latent_image=["sampler", 0]),
+            "decode": node("VAEDecode", samples=["second", 0], vae=["vae", 0]),
+        }
+        for number, changes in enumerate(({"clip": node("CLIPLoader", clip_name="t5.ckpt", type="flux")}, second)):
+            model = node("UNETLoader", unet_name=f"{number}.safetensors", weight_dtype="default")
+            self.assertIn(PRELOAD_NODE, self.choose(model=model, **changes))
+            self.end_job()
+            self.assertFalse(self.has_chosen_model(), changes)
+            self.assertFalse(self.state.switch.is_warm(self.state.preview.plan, self.GPU.name))
 
     def test_a_detailer_stops_no_loader(self):
         detailer = node("OtherDetailer", model=["model", 0], image=["decode", 0])

@@ -258,6 +258,17 @@ class ShiftInPlace(nodes.Node):
         return (model,)
 
 
+class HalveInPlace(nodes.Node):
+    """Writes into the latent that it receives."""
+
+    INPUTS = {"samples": "LATENT"}
+    RETURN_TYPES = ("LATENT",)
+
+    def run(self, samples):
+        samples["samples"].mul_(0.5)
+        return (samples,)
+
+
 class Adapter(nodes.Node):
     """Encodes an image with a model and returns a patched model, as an IPAdapter does.
 
