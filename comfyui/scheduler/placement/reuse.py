@@ -12,7 +12,7 @@ from collections.abc import Iterable
 
 from ...prompts import graph
 from ...prompts.plan import Plan
-from ..queued import EarlierResults, Queued, Running
+from ..queued import EarlierResults, Held, Queued, Running
 from ..state import WINDOW, State
 from . import situations
 
@@ -33,13 +33,15 @@ def is_kept(state: State, item: Queued, node: str) -> bool:
 def keep(state: State, running: Running) -> None:
     """Keeps the copied outputs of a prompt that has succeeded."""
     plan = running.item.plan
-    outputs = running.copies
-    if not outputs:
-        return
-    ancestors = graph.ancestors(plan.prompt, [node for node in plan.prompt if plan.digests[node] in outputs])
-    impure = {plan.digests[node] for node in ancestors if not plan.classes[node].is_pure}
-    kept = [each for each in state.earlier_results if each.outputs.keys() != outputs.keys()]
-    kept = [*kept, EarlierResults(outputs, _list_results(plan), frozenset(impure))][-WINDOW:]
+    groups: dict[frozenset[str], dict[str, Held]] = {}  # By impure ancestors, so that a first pass outlasts the rest.
+    for node in plan.prompt:
+        if held := running.copies.get(plan.digests[node]):
+            ancestors = graph.ancestors(plan.prompt, [node])
+            impure = frozenset(plan.digests[each] for each in ancestors if not plan.classes[each].is_pure)
+            groups.setdefault(impure, {})[plan.digests[node]] = held
+    kept = [each for each in state.earlier_results if not each.outputs.keys() <= running.copies.keys()]
+    kept += [EarlierResults(outputs, _list_results(plan), impure) for impure, outputs in groups.items()]
+    del kept[:-WINDOW]
     while sum(held.copied_bytes for each in kept for held in each.outputs.values()) > MAX_BYTES:
         del kept[0]
     state.earlier_results = kept

@@ -130,5 +130,6 @@ def _is_complete(job: Job) -> bool:
     plan = job.plan
     waiting = job.own_plan.users_loaders.keys() - job.cut.prompt.keys()
     first_samplers = [node for node in plan.prompt if node in plan.loaders][:1]
-    needed = set(graph.ancestors(plan.prompt, first_samplers)).union(*plan.loaders.values())
+    needed = set(graph.ancestors(plan.prompt, first_samplers))
+    needed.update(node for node in waiting if "MODEL" in plan.classes[node].outputs)
     return not waiting if job.is_guest else waiting.isdisjoint(needed)
