@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import time
 from collections.abc import Iterator
 
@@ -17,6 +18,7 @@ from ..node_outputs.calls import surroundings
 from ..node_outputs.outputs import pack_files, replaced_code
 from ..node_outputs.outputs.tracer import Tracer
 from ..node_outputs.variables import labels
+from ..node_outputs.variables.usage import Usage
 from ..scheduler import events
 from ..scheduler.actions import Choice, Decision
 from ..scheduler.placement.division import Partner, Team
@@ -57,6 +59,7 @@ class PartnerLink:
         self._identity: models.Identity  # Of ComfyUI's own models.
         self._unsent: bytes | None = None  # The running sampling, until the worker has a job.
         self._has_joined = False  # The worker's greeting for that sampling has matched.
+        self._variables: Usage | None = None  # Of its latest answer, if that was observed.
 
     def offer(self, identity: models.Identity, sampling: bytes) -> None:
         """Begins a sampling. It does not wait."""
@@ -69,12 +72,13 @@ class PartnerLink:
         self._has_joined = False
         self._use_job(self._dispatcher.query(find_job))
 
-    def join(self) -> bool:
-        """Returns False if the core lets this step begin without the worker."""
+    def join(self, max_seconds: float = math.inf) -> bool:
+        """Returns False if the core lets this step begin without the worker, or after max_seconds."""
+        end = time.perf_counter() + max_seconds
         seconds = 0.0
         while not self._has_joined:
             if (answer := self._poll(seconds)) is None:
-                if self._ask(None, 0.0).choice is Choice.WAIT:
+                if self._ask(None, 0.0).choice is Choice.WAIT and time.perf_counter() < end:
                     seconds = INTERRUPT_SECONDS
                     continue
                 if (answer := self._poll(0.0)) is None:
@@ -94,7 +98,18 @@ class PartnerLink:
         assert self._job is not None
         self._dispatcher.post(events.JobActive(self._job.job.id))
 
-    def receive(self, saved_seconds: float, waited_seconds: float, is_trial: bool = False) -> list[torch.Tensor]:
+    def answers_within(self, max_seconds: float) -> bool:
+        """Waits for an answer that ComfyUI can do without. The next message drops a late one."""
+        end = time.perf_counter() + max_seconds
+        seconds = 0.0
+        while self._poll(seconds) is None:
+            self.confirm_wait(math.inf, 0.0)
+            seconds = min(INTERRUPT_SECONDS, end - time.perf_counter())
+            if seconds <= 0:
+                return False
+        return True
+
+    def receive(self, saved_seconds: float, waited_seconds: float) -> list[torch.Tensor]:
         """Returns the outputs of the worker's answer. The seconds are those of events.RowsMissing, before this call."""
         start = time.perf_counter()
         seconds = 0.0
@@ -103,13 +118,21 @@ class PartnerLink:
             seconds = INTERRUPT_SECONDS
         with self._reading():
             decoded: steps.Answer = payload.decode(answer)
+            self._variables = decoded["observed"] and decoded["observed"]["variables"]
             if decoded["observed"] is not None:
                 self._compare_observed(decoded["observed"])
-            if is_trial:  # A later node could read what a patch has stored, and would find only ComfyUI's rows.
-                used = decoded["observed"] and decoded["observed"]["variables"]
-                for label in (*used["assigned"], *used["filled"]) if used else ():
-                    raise self._refuse(f"a patch that writes the variable {labels.show(label)}")
             return list(decoded["outputs"])
+
+    def list_read_variables(self) -> dict[str, str]:
+        """Returns the digests of the variables that the latest Trial has read. It must have written none.
+
+        A later node could read what a patch has stored, and would find only ComfyUI's rows.
+        """
+        with self._reading():
+            assert self._variables is not None
+            for label in (*self._variables["assigned"], *self._variables["filled"]):
+                raise self._refuse(f"a patch that writes the variable {labels.show(label)}")
+            return dict(self._variables["read"])
 
     def confirm_wait(self, saved_seconds: float, waited_seconds: float) -> None:
         """Returns only if the worker is still worth waiting for."""
@@ -184,6 +207,7 @@ class Partners:
         self.has_left = False
         self.saved_seconds = 0.0  # ComfyUI would have needed these for the rows that it has sent.
         self.waited_seconds = 0.0  # For those rows.
+        self.trial_seconds = 0.0  # ComfyUI has waited these for trials.
         self._node = node
 
     @property

@@ -8,8 +8,10 @@ In a trial, ComfyUI computes a step whole, and uses only that result. The partne
 
 from __future__ import annotations
 
+import logging
+import math
 import time
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from typing import Any, NamedTuple
 
 import torch
@@ -23,10 +25,12 @@ from .partner_link import Partners
 from .shared_rows import Part, SharedRows
 from .shared_steps import Outputs, Step
 
-# Two parts take longer than a whole step. Each limit is ComfyUI's wait as a fraction of the sampling. Above the first
-# one, the partner gets one part of each step, and above the second one none. A later Run tries the other parts.
-WAIT_LIMITS = (0.02, 0.035)
-MAX_STEP_WAIT = 2.0  # A partner that is later than so many whole steps is dismissed.
+log = logging.getLogger("distorch")
+
+# Two parts take longer than a whole step. Each limit is ComfyUI's wait as a fraction of the node's expected time. Above
+# the first one, the partner gets one part of each step, and at the second one no wait continues.
+WAIT_LIMITS = (0.02, 0.04)
+JOINING_FRACTION = 0.25  # Of the second limit. A later Run tries the steps before a partner has joined.
 
 
 class Patch(NamedTuple):
@@ -37,14 +41,15 @@ class Patch(NamedTuple):
 
 
 class PatchedRows(SharedRows):
-    def __init__(self, patch: Patch, partners: Partners) -> None:
-        super().__init__(partners)
-        self.has_whole_steps = False  # A later Run may divide them, which changes the rounding.
+    DIVIDES_BATCH = False  # A patch may choose a mask or a weight by an image's index, with a small and local effect.
+
+    def __init__(self, patch: Patch, partners: Partners, node_seconds: float) -> None:
+        """node_seconds is the expected time of the sampler's node."""
+        super().__init__(partners, keeps_rounding=False)
         self.patch = patch
-        self._proof: RowProof | None = None  # The first step chooses it.
+        self._wait_limits = [limit * node_seconds for limit in WAIT_LIMITS]
+        self._proof = RowProof()  # The first step chooses it.
         self._required: set[Hashable] = set()
-        self._total_steps = 0
-        self._waited_fraction = 0.0
         self._patch_state = ""  # From before the first whole step.
         self._modules: Any = None  # Their attributes after that step.
 
@@ -56,60 +61,97 @@ class PatchedRows(SharedRows):
     def find_obstacle(self, guider: Any) -> str:
         return self.refusal
 
-    def _sample(self, guider: Any, sigmas: torch.Tensor, *args: Any) -> torch.Tensor:
-        self._total_steps = max(1, len(sigmas) - 1)
-        latent = super()._sample(guider, sigmas, *args)
-        if self._modules is not None and self._modules != _identify_modules(guider.model_patcher):
+    def _sample(self, guider: Any, *args: Any) -> torch.Tensor:
+        latent = super()._sample(guider, *args)
+        if self._modules is not None and self._modules != self._read(_identify_modules, guider.model_patcher):
             self._refuse(Reason.KEEPS_STATE(node=self.patch.node))
-        if self._proof is not None and not self.refusal:
+        if not self.refusal:
             self._proof.required = frozenset(self._required)
         return latent
 
     def _divide(self, step: Step, parts: tuple[Part, Part]) -> Outputs:
         names = {_name_part(step, part): part for part in parts}
-        if self._proof is None:
+        if not self._required:
             self._proof = state.row_proofs.use((self.patch.origin, self.patch.values, *names))
         self._required.update(names)
         untried = {name: part for name, part in names.items() if name not in self._proof.passed}
         if self._proof.is_complete and not untried and not self.refusal:
-            return super()._divide(step, parts)
+            outputs = super()._divide(step, parts)
+            if self._proof.is_complete and not self.has_replaced_partner:
+                return outputs
+            self.has_replaced_partner = False  # The proof may not cover ComfyUI's variables, so that step is repeated.
+            untried = {}
         self.has_whole_steps = True
         if self.refusal:
             return step.compute()
-        is_worth_trying = self.patch.will_recur or self._proof.required is not None
-        count = sum(self._waited_fraction < limit for limit in WAIT_LIMITS) if is_worth_trying else 0
-        return self._compute_whole(step, dict(list(untried.items())[:count]))
+        return self._compute_whole(step, dict(list(untried.items())[: self._count_tried_parts()]))
 
-    def _compute_whole(self, step: Step, tried: dict[Hashable, Part]) -> Outputs:
-        trial = steps.Trial(parts=[part.describe(step) for part in tried.values()])
-        is_sent = bool(tried) and self._try(lambda: self._send(trial))
-        self._patch_state = self._patch_state or self._describe_state(step)
-        start = time.perf_counter()
-        outputs = step.compute()
-        if self._describe_state(step) != self._patch_state:  # The GPU still computes meanwhile.
-            self._refuse(Reason.KEEPS_STATE(node=self.patch.node))
-        self._modules = self._modules or _identify_modules(self._guider.model_patcher)
-        if is_sent:
-            outputs[-1].flatten()[0].item()  # It waits for the GPU.
-            self._try(lambda: self._compare(step, outputs, tried, time.perf_counter() - start))
+    def _send(self, sent: steps.Rows) -> bool:
+        """Each step is observed, because a patch may read a variable only in some of them."""
+        self._links[0].send(steps.Trial(parts=[sent]))
+        return True
+
+    def _receive(self, latents: list[torch.Tensor]) -> Outputs:
+        outputs = super()._receive(latents)
+        self._proof.note_variables(self._links[0].list_read_variables())
         return outputs
 
-    def _compare(self, step: Step, whole: Outputs, tried: dict[Hashable, Part], step_seconds: float) -> None:
-        expected = [(part.images, index) for part in tried.values() for index in part.conditions]
+    def _count_tried_parts(self) -> int:
+        if not self.patch.will_recur and self._proof.required is None:
+            return 0
+        count = sum(self._partners.trial_seconds < limit for limit in self._wait_limits)
+        return min(1, count) if self._proof.has_been_late else count
+
+    def _compute_whole(self, step: Step, tried: dict[Hashable, Part]) -> Outputs:
+        is_sent = bool(tried) and self._try(lambda: self._send_trial(step, tried))
+        self._patch_state = self._patch_state or self._read(self._describe_state, step)
+        outputs = step.compute()
+        if self._read(self._describe_state, step) != self._patch_state:  # The GPU still computes meanwhile.
+            self._refuse(Reason.KEEPS_STATE(node=self.patch.node))
+        self._modules = self._modules or self._read(_identify_modules, self._guider.model_patcher)
+        if is_sent:
+            outputs[-1].flatten()[0].item()  # It waits for the GPU.
+            self._try(lambda: self._compare(step, outputs, tried))
+        return outputs
+
+    def _send_trial(self, step: Step, tried: dict[Hashable, Part]) -> bool:
+        if has_joined := self._wait(self._links[0].join, JOINING_FRACTION):
+            self._links[0].send(steps.Trial(parts=[part.describe(step) for part in tried.values()]))
+        return has_joined
+
+    def _wait(self, wait: Callable[[float], bool], fraction: float = 1.0) -> bool:
+        """Gives a function the seconds that remain of a fraction of the limit, and counts its time."""
         start = time.perf_counter()
-        outputs = self._links[0].receive(MAX_STEP_WAIT * step_seconds, 0.0, is_trial=True)
-        self._waited_fraction += (time.perf_counter() - start) / (step_seconds * self._total_steps)
-        self._check_shapes(outputs, [step.x[images] for images, _ in expected])
+        has_arrived = wait(fraction * self._wait_limits[-1] - self._partners.trial_seconds)
+        self._partners.trial_seconds += time.perf_counter() - start
+        return has_arrived
+
+    def _compare(self, step: Step, whole: Outputs, tried: dict[Hashable, Part]) -> None:
+        link = self._links[0]
+        if not self._wait(link.answers_within):
+            self._proof.has_been_late = True
+            return
+        expected = [index for part in tried.values() for index in part.conditions]
+        outputs = self._check_shapes(link.receive(math.inf, 0.0), [step.x] * len(expected))
+        self._proof.note_variables(link.list_read_variables())
         dtype = step.model.manual_cast_dtype or step.model.get_dtype()
-        for (images, index), output in zip(expected, outputs):
-            if not row_proofs.agree(step.x[images], whole[index][images], output.to(step.x.device), dtype):
+        for index, output in zip(expected, outputs):
+            if not row_proofs.agree(step.x, whole[index], output.to(step.x.device), dtype):
                 self._refuse(Reason.MIXES_ROWS(node=self.patch.node))
-        assert self._proof is not None
         self._proof.passed.update(() if self.refusal else tried)
 
     def _describe_state(self, step: Step) -> str:
         """Covers the guidance functions too, because a patch may leave them a value."""
         return description.describe_state(patches.list_suspects(self._guider.model_patcher, step.options))
+
+    def _read(self, describe: Callable[[Any], Any], value: Any) -> Any:
+        """Returns None after an error. A patch may hold any object, and that must not fail the prompt."""
+        try:
+            return describe(value)
+        except Exception:
+            log.debug("distorch: cannot describe the state of a patch", exc_info=True)
+            self._refuse(Reason.UNSHAREABLE_PATCH(node=self.patch.node))
+        return None
 
     def _refuse(self, clause: str) -> None:
         state.row_proofs.refuse(self.patch.origin, clause)

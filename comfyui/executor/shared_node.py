@@ -6,26 +6,28 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import logging
 import math
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 import nodes
 
 from ..comfy_internals.host import provenance
 from ..comfy_internals.host.call_cache import Call
-from ..node_outputs.calls import keys, pack_code
+from ..node_outputs.calls import keys, model_state, pack_code
 from ..node_outputs.calls.keys import NoKey
 from ..node_outputs.outputs.tracer import Tracer
 from ..prompts import graph
 from ..scheduler import events
 from ..scheduler.placement.division import MIN_TOKENS, Team
-from ..scheduler.queued import Queued
+from ..scheduler.placement.routes import MIN_SAVED_SECONDS
+from ..scheduler.queued import Queued, Running
 from ..scheduler.reasons import Reason
+from ..scheduler.state import State
+from ..scheduler.timing.forecast import HERE
 from ..shared_forward import patches, samplings
-from ..shared_forward.models import Models
+from ..shared_forward.models import Models, identify_controls, is_control
 from ..workers.planning.tokens import TOKEN_SIDE
 from ..workers.protocol import payload
 from .driver.dispatcher import Dispatcher
@@ -36,6 +38,8 @@ from .shared_steps import Record, SharedSampling
 from .shared_tokens import SharedTokens
 
 log = logging.getLogger("distorch")
+
+T = TypeVar("T")
 
 # A GPU needs about as long for two smaller rows as for one. No forecast knows the size of a pack's faces or tiles.
 MIN_PIXELS = 512 * 512
@@ -97,26 +101,27 @@ class SharedNode:
         """record surrounds the sampling only after its description, because its wrapper would count as a patch."""
         if call.method != keys.SAMPLING:
             return call.run()
-        self._count += 1
-        sampling = None
-        if self._models is not None:
+        offered = None
+        if _has_steps(call):
+            self._count += 1
             with self._explaining():
-                is_unchanged = _watch_callback(call, self._models)
-                sampling = self._offer(call, self._models)
-        if sampling is None:
+                offered = self._models and self._offer(call, self._models)
+        if offered is None:
             return record(call, Call.run)
+        sampling, is_unchanged = offered
         self.first = sampling if self._count == 1 else self.first
         try:
             return sampling.run(call, record, is_unchanged)
         finally:
             self._conclude(sampling)
 
-    def _offer(self, call: Call, models: Models) -> SharedSampling | None:
-        """Returns None after the loss of the partners. Two calls for each step would make many tiles slow."""
+    def _offer(self, call: Call, models: Models) -> tuple[SharedSampling, Callable[[], bool]] | None:
+        """Returns the sampling and the result of _watch_callback. It returns None after the loss of the partners."""
         guider = call.args[0]
         arguments = keys.bind(call).arguments
         self._check_size(guider.model_patcher.model, arguments["latent_image"])
-        if self._partners.has_left:
+        is_picked, has_obstacle = self._ask(lambda each: (self._node in each.wanted, bool(each.partner_obstacle)))
+        if self._partners.has_left or has_obstacle and not is_picked:
             self.has_whole_steps = True
             return None
         options = getattr(guider, "model_options", guider.model_patcher.model_options)
@@ -124,20 +129,27 @@ class SharedNode:
         if index is None or not self._is_own and models.have_changed():
             raise StaysWhole(Reason.CHANGES_MODEL(node=self._name))
         self._check_sampler(guider, arguments["sampler"])
-        sampling = self._make_sampling(guider, options, arguments["sigmas"], models)
+        sampling = self._make_sampling(guider, options, arguments["sigmas"], models, is_picked)
         if obstacle := sampling.find_obstacle(guider):
             raise StaysWhole(obstacle)
+        is_unchanged = _watch_callback(call, models)
         self._partners.offer(models.identity, payload.encode(samplings.pack(call, models, index), "a sampling"))
-        return sampling
+        return sampling, is_unchanged
+
+    def _ask(self, read: Callable[[Running], T]) -> T:
+        def read_running(core: State) -> T:
+            assert core.running is not None
+            return read(core.running)
+
+        return self._partners.dispatcher.query(read_running)
 
     def _check_size(self, model: Any, latent: Any) -> None:
         """The size decides instead of a measured time, so that a picked image repeats."""
         shape = keys.list_parts(latent)[0].shape
         ratio = getattr(model.latent_format, "spacial_downscale_ratio", USUAL_DOWNSCALE_RATIO)
         pixels = math.prod(shape[2:]) * ratio**2
-        if self.team.divides_tokens and len(shape) > 3 and pixels < MIN_TOKENS * TOKEN_SIDE**2:
-            raise StaysWhole(Reason.SMALL_SAMPLING(node=self._name))
-        if not self._is_own and shape[0] * pixels < MIN_PIXELS:
+        lacks_tokens = self.team.divides_tokens and len(shape) > 3 and pixels < MIN_TOKENS * TOKEN_SIDE**2
+        if lacks_tokens or not self._is_own and shape[0] * pixels < MIN_PIXELS:
             raise StaysWhole(Reason.SMALL_SAMPLING(node=self._name))
 
     def _check_sampler(self, guider: Any, sampler: Any) -> None:
@@ -150,18 +162,24 @@ class SharedNode:
         for code in (*filter(pack_code.is_of_pack, classes), *([function] if has_own_loop else [])):
             raise StaysWhole(Reason.PACKS_SAMPLER(node=self._name, code=provenance.describe_unknown(code)))
 
-    def _make_sampling(self, guider: Any, options: dict[str, Any], sigmas: Any, models: Models) -> SharedSampling:
+    def _make_sampling(
+        self, guider: Any, options: dict[str, Any], sigmas: Any, models: Models, is_picked: bool
+    ) -> SharedSampling:
         suspects = patches.list_suspects(guider.model_patcher, options)
         divides_tokens = self.team.divides_tokens
         refused = {path: each for path, each in suspects.items() if not patches.is_comparable(path, each)}
         if refused or suspects and divides_tokens:
             raise StaysWhole(Reason.UNSHAREABLE_PATCH(node=self._name_maker(refused or suspects)))
-        if not suspects:
-            return SharedTokens(self._item, self._partners) if divides_tokens else SharedRows(self._partners)
+        if divides_tokens:
+            return SharedTokens(self._item, self._partners)
+        if not suspects:  # Two calls for each step would make many tiles slow.
+            return SharedRows(self._partners, keeps_rounding=self._is_own or is_picked)
         made = [[part["digest"], part["tensors"]] for part in models.identity["made"]]
         origin = graph.digest([made, sorted(map(str, suspects))])
         values = graph.digest([models.identity["made"], models.identity["patches"], sigmas.tolist()])
-        return PatchedRows(Patch(self._name_maker(suspects), origin, values, self._is_own), self._partners)
+        timing = self._ask(lambda running: running.route.times.get(HERE))
+        seconds = max(MIN_SAVED_SECONDS, timing.seconds / len(self._item.plan.loaders) if timing else 0.0)
+        return PatchedRows(Patch(self._name_maker(suspects), origin, values, self._is_own), self._partners, seconds)
 
     def _name_maker(self, found: patches.Patches) -> str:
         """Names the last node before the sampler that returns a MODEL, and comes from the source of some patches."""
@@ -176,12 +194,12 @@ class SharedNode:
     def _conclude(self, sampling: SharedSampling) -> None:
         self.is_divided |= sampling.is_divided
         self.has_replaced_partner |= sampling.has_replaced_partner
+        self.has_whole_steps |= sampling.has_whole_steps
         if isinstance(sampling, PatchedRows) and sampling.has_whole_steps:
-            self.has_whole_steps = True
             if sampling.refusal or not sampling.is_divided:
                 self._whole_reason = sampling.refusal or Reason.PATCH_ON_TRIAL(node=sampling.patch.node)
                 self._is_on_trial = not sampling.refusal
-        elif not sampling.is_divided and not sampling.has_replaced_partner:
+        elif not (sampling.is_divided or sampling.has_replaced_partner or sampling.has_whole_steps):
             self._whole_reason = Reason.NO_DIVISION()
 
     @contextlib.contextmanager
@@ -198,9 +216,17 @@ class SharedNode:
             self._whole_reason = Reason.NO_KEY(node=self._name, cause=f"a value that cannot be read ({error!r:.100})")
 
 
+def _has_steps(call: Call) -> bool:
+    """A sampler with a denoise of 0 has no sigmas. A pack's guider may pass other arguments."""
+    with contextlib.suppress(Exception):
+        return len(keys.bind(call).arguments["sigmas"]) > 1
+    return True
+
+
 def _watch_callback(call: Call, models: Models) -> Callable[[], bool]:
     """Returns a test for each step. A pack's callback may change a model, such as its padding from some step on."""
     if not patches.is_of_pack(keys.bind(call).arguments["callback"]):
         return lambda: True
-    before = functools.cache(models.identify_settings)  # Its first call precedes the first callback.
-    return lambda: before() == models.identify_settings()
+    controls = list(filter(is_control, model_state.list_reachable([call.args[0].original_conds])))
+    before = models.identify_settings(), identify_controls(controls)
+    return lambda: before == (models.identify_settings(), identify_controls(controls))

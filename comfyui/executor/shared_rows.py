@@ -16,7 +16,7 @@ from ..scheduler.placement.routes import MIN_SHARED_SPEEDUP
 from ..scheduler.reasons import Reason
 from ..shared_forward import steps
 from ..split_model.sampling import rows
-from .partner_link import Unusable
+from .partner_link import Partners, Unusable
 from .shared_steps import Outputs, SharedSampling, Step
 
 
@@ -37,10 +37,12 @@ class Part(NamedTuple):
         return len(self.conditions) * len(x[self.images])
 
 
-def divide_step(model: Any, conds: list[Any], images: int, percent: int) -> tuple[Part, Part] | None:
+def divide_step(
+    model: Any, conds: list[Any], images: int, percent: int, divides_batch: bool = True
+) -> tuple[Part, Part] | None:
     """Returns ComfyUI's part and the partner's, or None if no division is worth it."""
     given = [index for index, listed in enumerate(conds) if listed]
-    by_images = divide(images, percent) if rows.are_uniform(conds) else Division(0, 1.0)
+    by_images = divide(images, percent) if divides_batch and rows.are_uniform(conds) else Division(0, 1.0)
     by_conditions = Division(0, 1.0) if rows.depend_on_padding(model, conds) else divide(len(given), percent)
     if rows.count_hint_rows(conds) > images:  # ComfyUI may give each condition its own hints.
         return None
@@ -61,13 +63,21 @@ def _compute_part(step: Step, part: Part) -> Outputs:
 
 
 class SharedRows(SharedSampling):
-    """ComfyUI divides a step in the same way if it must compute the partner's rows too, so the rounding stays."""
+    DIVIDES_BATCH = True  # A step may be divided by its images too.
+
+    def __init__(self, partners: Partners, keeps_rounding: bool = True) -> None:
+        """With keeps_rounding, ComfyUI makes two calls if it computes the partner's rows too. That may be slower."""
+        super().__init__(partners)
+        self._keeps_rounding = keeps_rounding
 
     def _compute(self, step: Step) -> Outputs:
-        parts = divide_step(step.model, step.conds, len(step.x), self._links[0].partner.percent)
+        parts = divide_step(step.model, step.conds, len(step.x), self._links[0].partner.percent, self.DIVIDES_BATCH)
         return step.compute() if parts is None else self._divide(step, parts)
 
     def _divide(self, step: Step, parts: tuple[Part, Part]) -> Outputs:
+        if not self._keeps_rounding and not self._try(self._links[0].join):
+            self.has_whole_steps = True
+            return step.compute()
         outputs = [torch.zeros_like(step.x) for _ in step.conds]
         for part, computed in zip(parts, self._compute_parts(step, *parts)):
             for index, output in zip(part.conditions, computed):
@@ -102,7 +112,7 @@ class SharedRows(SharedSampling):
         self._record_step(shares, step_start, whole_seconds)
         return own_outputs, other_outputs
 
-    def _send(self, sent: steps.Rows | steps.Trial) -> bool:
+    def _send(self, sent: steps.Rows) -> bool:
         """Returns False if the worker is not ready for this step."""
         if has_joined := self._links[0].join():
             self._links[0].send(sent)

@@ -53,6 +53,7 @@ class SharedSampling(abc.ABC):
     def __init__(self, partners: Partners) -> None:
         self.is_divided = False  # At least one step was.
         self.has_replaced_partner = False  # ComfyUI has computed some of its partners' part.
+        self.has_whole_steps = False  # A later Run may divide them, which changes the rounding.
         # ComfyUI's numbers of conditions and images, if a partner has computed the other rows of the first step.
         self.first_own_rows: tuple[int, int] | None = None
         self._partners = partners

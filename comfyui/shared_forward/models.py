@@ -56,6 +56,7 @@ class Models:
         self._tracer = tracer
         self._sources = [listed.lineage for listed in outputs if isinstance(listed, Traced)]
         self._states = [_identify_patches(patcher, patcher.model_options) for patcher in self.patchers]
+        self._control_values = list(map(_list_control_values, self.controls))  # It keeps their ids valid.
         self.identity = Identity(
             made=Lineage("the sampler", self._sources).make_key(tracer.call_keys.digests.compute),
             patches=self._describe_patches(),
@@ -70,16 +71,20 @@ class Models:
         return self._states.index(state) if state in self._states else None
 
     def have_changed(self) -> bool:
-        """Returns whether the running node has changed modules, weights or code. It raises NoKey for replaced code."""
+        """Returns whether the running node has changed modules, weights, code or a ControlNet that it has received.
+
+        It raises NoKey for replaced code.
+        """
+        if model_state.identify(self._control_values) != identify_controls(self.controls):
+            return True
         changes = {**self._tracer.describe_changes(self.patchers), **self._list_changed_settings()}
         now: Identity = {**self.identity, "changes": changes, "weights": self._sample_weights()}
         now["surroundings"] = self._describe_code()
         return bool(_find_other_model(self.identity, now) or find_other_code(self.identity, now))
 
     def identify_settings(self) -> Any:
-        """Returns something that stays equal until a module's setting, a LoRA or a ControlNet's setting changes."""
-        controls = [model_state.identify(list(read_control(each).values())) for each in self.controls]
-        return self._list_changed_settings(), [each.patches_uuid for each in self.patchers], controls
+        """Returns something that stays equal until a module's setting or a LoRA changes."""
+        return self._list_changed_settings(), [each.patches_uuid for each in self.patchers]
 
     def _describe_code(self) -> surroundings.Description:
         for cls in filter(pack_code.is_of_pack, classes := set(map(type, self.controls))):
@@ -132,6 +137,17 @@ def is_control(value: Any) -> bool:
 def read_control(control: Any) -> dict[str, Any]:
     """Returns the attributes of a ControlNet, without those that each sampling sets."""
     return {name: value for name, value in vars(control).items() if name not in model_state.SAMPLING_ATTRIBUTES}
+
+
+def identify_controls(controls: Sequence[Any]) -> Any:
+    """Returns something that stays equal until an attribute of a ControlNet is replaced, such as its hint."""
+    return model_state.identify(list(map(_list_control_values, controls)))
+
+
+def _list_control_values(control: Any) -> list[Any]:
+    """Copies the lists and dictionaries, so that the result keeps the present values."""
+    members = read_control(control).values()
+    return [[*each.items()] if type(each) is dict else [*each] if type(each) is list else each for each in members]
 
 
 def find_other_model(own: Identity, other: Identity) -> str:

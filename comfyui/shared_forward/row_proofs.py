@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Hashable
+from collections.abc import Hashable, Mapping
 
 import torch
 
@@ -14,6 +14,8 @@ from ..lru import LRU
 
 MAX_ERROR = 0.01  # Of a prediction in a 16-bit type. A row alone gets other kernels than a batch.
 MAX_FLOAT32_ERROR = 1e-3
+LOCAL_SIDE = 8  # An area of the latent with this side may have LOCAL_FACTOR times that error.
+LOCAL_FACTOR = 2
 MAX_PROOFS = 256
 
 
@@ -23,6 +25,16 @@ class RowProof:
 
     passed: set[Hashable] = dataclasses.field(default_factory=set)  # Each stands for one part of one step.
     required: frozenset[Hashable] | None = None  # The parts of all steps of the latest sampling that has ended.
+    variables: dict[str, str] = dataclasses.field(default_factory=dict)  # The digest of each one that a step has read.
+    has_been_late = False  # The partner's answer to a trial was.
+
+    def note_variables(self, read: Mapping[str, str]) -> None:
+        """Begins again if a step has read another value than in its trial, because that may change the patch."""
+        if any(self.variables.get(label, digest) != digest for label, digest in read.items()):
+            self.passed.clear()
+            self.variables.clear()
+            self.required = None
+        self.variables.update(read)
 
     @property
     def is_complete(self) -> bool:
@@ -53,5 +65,9 @@ class RowProofs:
 def agree(x: torch.Tensor, whole: torch.Tensor, part: torch.Tensor, dtype: torch.dtype) -> bool:
     """Compares two denoised latents. The error is relative to the model's change of x, which is small in late steps."""
     limit = MAX_FLOAT32_ERROR if dtype is torch.float32 else MAX_ERROR
-    error, change = ((each - whole).float().flatten(1).norm(dim=1) for each in (part, x))
-    return bool((error <= limit * change).all())
+    error, change = ((each - whole).float().square().mean(1) for each in (part, x))
+    bound = limit**2 * change.reshape(len(change), -1).mean(1)
+    rows = error.reshape(len(error), -1, *(error.shape[-2:] if error.dim() > 2 else (1, error[0].numel())))
+    window = [min(side, LOCAL_SIDE if error.dim() > 2 else LOCAL_SIDE**2) for side in rows.shape[-2:]]
+    local = torch.nn.functional.avg_pool2d(rows, window, ceil_mode=True).flatten(1).amax(1)
+    return bool(((rows.flatten(1).mean(1) <= bound) & (local <= LOCAL_FACTOR**2 * bound)).all())

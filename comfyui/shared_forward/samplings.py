@@ -22,6 +22,7 @@ from .models import Models, is_control, read_control
 SENT_ARGUMENTS = ("noise", "latent_image", "sigmas", "denoise_mask", "seed")
 KIND = "distorch object"  # A dictionary with this key stands for an object.
 PREVIOUS_CONTROL = "previous_controlnet"
+CACHED_HINTS = ("cond_hint", "extra_concat")  # A ControlNet computes these only if its node has not set them.
 
 
 class Sampling(TypedDict):
@@ -98,13 +99,14 @@ def _convert(value: Any, convert_leaf: Callable[[Any, Any], Any], name: Any = ""
 def _find_template(control: Any, models: Models) -> tuple[int, dict[str, Any]]:
     """Returns the received ControlNet that differs least from one of a sampling, and the attributes that differ."""
     members = read_control(control)
+    always_sent = {name: vars(control).get(name) for name in (PREVIOUS_CONTROL, *CACHED_HINTS)}
     found = []
     for index, template in enumerate(models.controls):
         known = read_control(template)
         changes = {name: value for name, value in members.items() if value is not known.get(name)}
         is_data = all(name == PREVIOUS_CONTROL or values.is_data(value) for name, value in changes.items())
         if type(template) is type(control) and known.keys() == members.keys() and is_data:
-            found.append((index, {**changes, PREVIOUS_CONTROL: members.get(PREVIOUS_CONTROL)}))
+            found.append((index, {**changes, **always_sent}))
     if not found:
         raise NoKey("a ControlNet that its node has loaded or changed")
     return min(found, key=lambda each: len(each[1]))

@@ -45,7 +45,7 @@ class Rows(TypedDict):
 
 
 class Trial(TypedDict):
-    """Parts of a step that ComfyUI computes whole. Their Answer has the outputs of all parts, and is observed."""
+    """Parts of a step of a patched model. Their Answer has the outputs of all parts, and is always observed."""
 
     parts: list[Rows]
 

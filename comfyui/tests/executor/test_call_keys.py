@@ -258,6 +258,18 @@ class ChangesInsideTheNode(unittest.TestCase):
                 change(process)
                 self.assertIsNone(received.find_index(process.model, process.model.model_options))
 
+    def test_a_received_controlnet_that_gets_another_hint_is_noticed(self):
+        for change in (
+            lambda control: setattr(control, "cond_hint_original", torch.ones(1, 3, 8, 8)),
+            lambda control: control.extra_args.update(mode=1),
+        ):
+            process = Process()
+            process.control.extra_args = {}
+            received = process.receive()
+            self.assertFalse(received.have_changed())
+            change(process.control)
+            self.assertTrue(received.have_changed())
+
     def test_a_changed_weight_or_module_is_noticed(self):
         for name, change in MODULE_CHANGES.items():
             with self.subTest(name):
@@ -298,6 +310,12 @@ class Samplings(unittest.TestCase):
         self.assertIs(got["control"].control_model_wrapped, child.control.control_model_wrapped)
         self.assertTrue(got["control"].cond_hint_original.equal(cropped.cond_hint_original))
         self.assertIs(got["control"].previous_controlnet.cond_hint_original, child.control.cond_hint_original)
+
+    def test_a_child_gets_a_hint_that_its_node_has_prepared(self):
+        own = Process()
+        own.control.cond_hint = torch.full((2,), 3.0)
+        _, call = self.send(own, {"positive": [{"control": own.control}]})
+        self.assertEqual(call.args[0].original_conds["positive"][0]["control"].cond_hint.tolist(), [3, 3])
 
     def test_any_other_object_is_named(self):
         for condition, name in (({"hooks": UnknownNode()}, "hooks"), ({"control": ControlNet()}, "a ControlNet")):

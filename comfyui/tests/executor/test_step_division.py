@@ -11,8 +11,9 @@ import nodes
 import torch
 
 from comfyui.executor import shared_steps
+from comfyui.executor.patched_rows import Patch, PatchedRows
 from comfyui.executor.shared_rows import Part, SharedRows, divide_step
-from comfyui.shared_forward import patches, row_proofs
+from comfyui.shared_forward import patches, row_proofs, state
 
 ALL = slice(None)
 
@@ -48,6 +49,11 @@ class Division(unittest.TestCase):
         self.assertEqual(
             divide_step(None, [make_condition(), make_condition()], 1, 50), (Part([0], ALL), Part([1], ALL))
         )
+
+    def test_a_patched_batch_is_divided_only_by_its_conditions(self):
+        conds = [make_condition(), make_condition()]
+        self.assertEqual(divide_step(None, conds, 2, 50, PatchedRows.DIVIDES_BATCH), (Part([0], ALL), Part([1], ALL)))
+        self.assertIsNone(divide_step(None, [conds[0], None], 2, 50, PatchedRows.DIVIDES_BATCH))
 
     def test_a_step_without_guidance_has_one_row(self):
         self.assertIsNone(divide_step(None, [make_condition(), None], 1, 50))
@@ -178,6 +184,33 @@ class Patches(unittest.TestCase):
         self.assertEqual([each == described[0] for each in described], [True, True, False])
 
 
+class Waits(unittest.TestCase):
+    """The partner has not joined, or does not answer."""
+
+    def compute(self, make_sampling, has_joined):
+        """Returns the partner's link, and the number of ComfyUI's calls of the model in one step."""
+        link = mock.Mock(partner=mock.Mock(percent=50))
+        link.configure_mock(**{"join.return_value": has_joined, "answers_within.return_value": False})
+        sampling = make_sampling(mock.Mock(links=[link], has_left=False, trial_seconds=0.0))
+        sampling._guider = mock.Mock(model_patcher=types.SimpleNamespace(model=None))  # Its modules cannot be read.
+        x = torch.zeros(1, 3)
+        executor = mock.Mock(return_value=[x, x])
+        conds = [make_condition(), make_condition()]
+        sampling._compute(shared_steps.Step(executor, None, conds, x, torch.ones(1), {}, ["a", "b"]))
+        return link, executor.call_count
+
+    def test_a_packs_node_computes_whole_steps_without_its_partner(self):
+        self.assertEqual(self.compute(lambda partners: SharedRows(partners, keeps_rounding=False), False)[1], 1)
+
+    def test_a_trial_waits_only_for_its_limit_and_survives_a_patch_that_cannot_be_described(self):
+        for has_joined in (False, True):
+            with mock.patch.object(state, "row_proofs", row_proofs.RowProofs(), create=True):
+                link, count = self.compute(lambda each: PatchedRows(Patch("n", "o", "v", True), each, 100), has_joined)
+                self.assertIn("n may need all parts", state.row_proofs.explain_refusal("o"))
+            self.assertEqual((count, link.join.call_args.args, link.receive.called), (1, (1.0,), False))
+            self.assertEqual([0 < call.args[0] <= 4 for call in link.answers_within.call_args_list], [True] * has_joined)
+
+
 class Proofs(unittest.TestCase):
     def test_a_late_step_and_each_image_count_by_the_change_that_the_model_makes(self):
         x = torch.full((64, 4), 100.0)
@@ -187,6 +220,20 @@ class Proofs(unittest.TestCase):
             part[-1] += error
             self.assertEqual(row_proofs.agree(x, whole, part, dtype), agrees, (error, dtype))
         self.assertFalse(row_proofs.agree(x, whole, whole * torch.nan, None))
+
+    def test_a_small_area_counts_in_an_image_a_video_and_a_packed_latent(self):
+        for shape in ((2, 4, 64, 64), (2, 4, 3, 64, 64), (2, 1, 4096)):
+            x = torch.zeros(shape)
+            part = x + 1.005
+            self.assertTrue(row_proofs.agree(x, x + 1, part, torch.float16), shape)
+            (part[1, ..., :8, :8] if len(shape) > 3 else part[1, :, :64]).add_(0.05)
+            self.assertFalse(row_proofs.agree(x, x + 1, part, torch.float16), shape)
+
+    def test_another_value_of_a_variable_ends_a_proof(self):
+        proof = row_proofs.RowProof({1}, frozenset({1}))
+        for read, is_complete in (({"mode": "a"}, True), ({}, True), ({"mode": "a"}, True), ({"mode": "b"}, False)):
+            proof.note_variables(read)
+            self.assertEqual(proof.is_complete, is_complete, read)
 
     def test_a_proof_needs_all_steps_of_a_sampling_that_has_ended(self):
         proof = row_proofs.RowProof(passed={1, 2})

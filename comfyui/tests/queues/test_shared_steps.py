@@ -247,6 +247,21 @@ class PacksNodes(SharedRig):
         longer["sampler"]["inputs"]["steps"] += 1
         self.assert_runs_on(longer, self.ALONE, "node patch (RowPatch) patches the model")
 
+    def test_a_variable_that_only_the_last_step_reads_is_compared_after_the_trial(self):
+        def make_offset_prompt(value):
+            prompt = {**self.make_patched_prompt("offset"), "set": node("SetOffset", samples=["latent", 0], value=value)}
+            prompt["sampler"]["inputs"]["latent_image"] = ["set", 0]
+            return prompt
+
+        self.assert_runs_on(make_offset_prompt(0.0), self.ALONE)
+        self.assert_runs_on(make_offset_prompt(0.0), self.both)
+        self.assert_runs_on(make_offset_prompt(1.0), self.both, "OFFSET", warning="may not repeat")
+        self.comfyui.run(make_offset_prompt(0.0))
+
+    def test_a_sampler_without_steps_leaves_the_next_one_its_partner(self):
+        prompt = add_detailer(make_guided_prompt(sampler=make_sampler(steps=0)))
+        self.assert_runs_on(prompt, self.ALONE + self.both)
+
     def test_a_trial_that_has_missed_a_step_ends_in_the_next_run(self):
         self.comfyui.request("/probe/share-steps", {"is_equal": False, "joins_late": True})
         self.assert_runs_on(self.make_patched_prompt(model="model"), self.ALONE)

@@ -278,13 +278,12 @@ class SharedStepsWithPacks(SharingCase):
         self.assert_all_shared(build)
 
     def test_an_ip_adapter_with_a_mask_and_a_batch(self):
-        """Each image has its own mask, which a GPU with only the second image would not find."""
+        """Each image has its own mask, so each GPU needs the whole batch."""
 
         def build(g, values):
             masks = [g.add("MaskToImage", mask=g.add("SolidMask", value=each, width=64, height=64)) for each in values]
             mask = g.add("ImageToMask", image=g.add("ImageBatch", image1=masks[0], image2=masks[1]), channel="red")
             return load_with_ip_adapter(g, attn_mask=mask).render(latent=g.make_latent(2))
 
-        for values, gpus, reason in (((1.0, 0.0), BOTH[:1], "gives another result"), ((0.5, 0.5), BOTH, "patches")):
-            self.assertIn(reason, self.compute(lambda g, values=values: build(g, values), seed=2)[0].log)
-            self.assert_like_alone(lambda g, values=values: build(g, values), gpus)
+        self.assertIn("patches the model", self.compute(lambda g: build(g, (1.0, 0.0)), seed=2)[0].log)
+        self.assert_all_shared(lambda g: build(g, (1.0, 0.0)))

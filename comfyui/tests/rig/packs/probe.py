@@ -287,9 +287,9 @@ def install(routes):
         fields = await request.json()
         is_equal = fields["is_equal"]
 
-        def join_late(self):
+        def join_late(self, *args):
             self.attempts = getattr(self, "attempts", 0) + 1
-            return self.attempts > 1 and join(self)
+            return self.attempts > 1 and join(self, *args)
 
         def share_always(state, *_):
             if not state.household.usable:

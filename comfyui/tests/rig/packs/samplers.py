@@ -8,6 +8,7 @@ import nodes
 import torch
 
 CALLS = []
+OFFSET = 0.0
 
 
 def leave_mask(sigma, mask, extra_options):
@@ -112,6 +113,8 @@ class RowPatch(nodes.Node):
                 model.model.diffusion_model.calls = getattr(model.model.diffusion_model, "calls", 0) + 1
             if habit == "variable":
                 CALLS.append(len(x))
+            if habit == "offset":
+                output = output + OFFSET
             if habit == "layer":
                 layer.cache[len(layer.cache)] = output
             if habit == "assignment":
@@ -121,6 +124,18 @@ class RowPatch(nodes.Node):
         patched = model.clone()
         patched.model_options["model_function_wrapper"] = wrap
         return (patched,)
+
+
+class SetOffset(nodes.Node):
+    """No partner runs it, because no model depends on it."""
+
+    INPUTS = {"samples": "LATENT", "value": "FLOAT"}
+    RETURN_TYPES = ("LATENT",)
+
+    def run(self, samples, value):
+        global OFFSET  # noqa: PLW0603
+        OFFSET = value
+        return (samples,)
 
 
 class UnlistedLoader(nodes.UNETLoader):
