@@ -11,13 +11,14 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import torch
 
 from ..node_outputs.calls import model_settings, model_state
 from ..node_outputs.outputs import description
+from ..prompts import graph
 from ..scheduler.reasons import Reason
 from ..shared_forward import patches, row_proofs, state, steps
 from ..shared_forward.row_proofs import RowProof
@@ -30,13 +31,14 @@ log = logging.getLogger("distorch")
 # Two parts take longer than a whole step. Each limit is ComfyUI's wait as a fraction of the node's expected time. Above
 # the first one, the partner gets one part of each step, and at the second one no wait continues.
 WAIT_LIMITS = (0.02, 0.04)
+DIGEST_CHARACTERS = 16
 JOINING_FRACTION = 0.25  # Of the second limit. A later Run tries the steps before a partner has joined.
 
 
 class Patch(NamedTuple):
     node: str  # Its description for the user.
     origin: str  # A digest of the nodes that have made the model. A refusal holds for all samplings of that model.
-    values: str  # A digest of its present values, and of the sampling's sigmas.
+    values: str  # A digest of its present values, its code and the sampling's sigmas.
     will_recur: bool  # The same sampling is likely to come again. Each of a detailer's faces has another size.
 
 
@@ -49,7 +51,8 @@ class PatchedRows(SharedRows):
         self.patch = patch
         self._wait_limits = [limit * node_seconds for limit in WAIT_LIMITS]
         self._proof = RowProof()  # The first step chooses it.
-        self._required: set[Hashable] = set()
+        self._was_complete = False  # At that step.
+        self._required: set[str] = set()
         self._patch_state = ""  # From before the first whole step.
         self._modules: Any = None  # Their attributes after that step.
 
@@ -67,12 +70,15 @@ class PatchedRows(SharedRows):
             self._refuse(Reason.KEEPS_STATE(node=self.patch.node))
         if not self.refusal:
             self._proof.required = frozenset(self._required)
+        if self._proof.is_complete != self._was_complete:
+            state.row_proofs.save()
         return latent
 
     def _divide(self, step: Step, parts: tuple[Part, Part]) -> Outputs:
         names = {_name_part(step, part): part for part in parts}
         if not self._required:
-            self._proof = state.row_proofs.use((self.patch.origin, self.patch.values, *names))
+            self._proof = state.row_proofs.use(graph.digest([self.patch.origin, self.patch.values, *names]))
+            self._was_complete = self._proof.is_complete
         self._required.update(names)
         untried = {name: part for name, part in names.items() if name not in self._proof.passed}
         if self._proof.is_complete and not untried and not self.refusal:
@@ -102,7 +108,7 @@ class PatchedRows(SharedRows):
         count = sum(self._partners.trial_seconds < limit for limit in self._wait_limits)
         return min(1, count) if self._proof.has_been_late else count
 
-    def _compute_whole(self, step: Step, tried: dict[Hashable, Part]) -> Outputs:
+    def _compute_whole(self, step: Step, tried: dict[str, Part]) -> Outputs:
         is_sent = bool(tried) and self._try(lambda: self._send_trial(step, tried))
         self._patch_state = self._patch_state or self._read(self._describe_state, step)
         outputs = step.compute()
@@ -114,7 +120,7 @@ class PatchedRows(SharedRows):
             self._try(lambda: self._compare(step, outputs, tried))
         return outputs
 
-    def _send_trial(self, step: Step, tried: dict[Hashable, Part]) -> bool:
+    def _send_trial(self, step: Step, tried: dict[str, Part]) -> bool:
         if has_joined := self._wait(self._links[0].join, JOINING_FRACTION):
             self._links[0].send(steps.Trial(parts=[part.describe(step) for part in tried.values()]))
         return has_joined
@@ -126,7 +132,7 @@ class PatchedRows(SharedRows):
         self._partners.trial_seconds += time.perf_counter() - start
         return has_arrived
 
-    def _compare(self, step: Step, whole: Outputs, tried: dict[Hashable, Part]) -> None:
+    def _compare(self, step: Step, whole: Outputs, tried: dict[str, Part]) -> None:
         link = self._links[0]
         if not self._wait(link.answers_within):
             self._proof.has_been_late = True
@@ -157,7 +163,7 @@ class PatchedRows(SharedRows):
         state.row_proofs.refuse(self.patch.origin, clause)
 
 
-def _name_part(step: Step, part: Part) -> Hashable:
+def _name_part(step: Step, part: Part) -> str:
     """The shapes of the conditions decide whether ComfyUI gives a patch all rows in one batch."""
 
     def outline(condition: dict[str, Any]) -> Any:
@@ -166,7 +172,8 @@ def _name_part(step: Step, part: Part) -> Hashable:
         return shapes, {name: value if type(value) in (float, tuple) else "" for name, value in condition.items()}
 
     conditions = [list(map(outline, listed or ())) for listed in step.conds]
-    return repr([step.timestep.tolist(), tuple(step.x.shape), step.names, conditions, part])
+    described = repr([step.timestep.tolist(), tuple(step.x.shape), step.names, conditions, part])
+    return graph.digest(described)[:DIGEST_CHARACTERS]
 
 
 def _identify_modules(patcher: Any) -> Any:

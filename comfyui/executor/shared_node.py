@@ -28,6 +28,7 @@ from ..scheduler.state import State
 from ..scheduler.timing.forecast import HERE
 from ..shared_forward import patches, samplings
 from ..shared_forward.models import Models, identify_controls, is_control
+from ..workers.planning import catalog, sources
 from ..workers.planning.tokens import TOKEN_SIDE
 from ..workers.protocol import payload
 from .driver.dispatcher import Dispatcher
@@ -176,18 +177,25 @@ class SharedNode:
             return SharedRows(self._partners, keeps_rounding=self._is_own or is_picked)
         made = [[part["digest"], part["tensors"]] for part in models.identity["made"]]
         origin = graph.digest([made, sorted(map(str, suspects))])
-        values = graph.digest([models.identity["made"], models.identity["patches"], sigmas.tolist()])
+        values = graph.digest([models.identity["made"], models.identity["patches"], self._name_code(), sigmas.tolist()])
         timing = self._ask(lambda running: running.route.times.get(HERE))
         seconds = max(MIN_SAVED_SECONDS, timing.seconds / len(self._item.plan.loaders) if timing else 0.0)
         return PatchedRows(Patch(self._name_maker(suspects), origin, values, self._is_own), self._partners, seconds)
 
+    def _name_code(self) -> list[str]:
+        """Returns the digests of the code behind a model, because a stored trial must not outlast an update."""
+        plan = self._item.plan
+        makers = graph.ancestors(plan.prompt, [source for source, _ in plan.model_links[self._node]])
+        classes = (nodes.NODE_CLASS_MAPPINGS[plan.prompt[node]["class_type"]] for node in (*makers, self._node))
+        return sources.digest_code(frozenset(map(catalog.find_class_pack, classes)))
+
     def _name_maker(self, found: patches.Patches) -> str:
         """Names the last node before the sampler that returns a MODEL, and comes from the source of some patches."""
         plan = self._item.plan
-        sources = set(map(patches.name_source, found.values())) - {""}
+        origins = set(map(patches.name_source, found.values())) - {""}
         for node in reversed(graph.ancestors(plan.prompt, [source for source, _ in plan.model_links[self._node]])):
             layers = pack_code.list_node_code(nodes.NODE_CLASS_MAPPINGS[plan.prompt[node]["class_type"]])
-            if "MODEL" in plan.classes[node].outputs and sources.intersection(map(patches.name_source, layers[-1:])):
+            if "MODEL" in plan.classes[node].outputs and origins.intersection(map(patches.name_source, layers[-1:])):
                 return graph.describe_node(plan.prompt, node)
         return patches.describe(found)
 

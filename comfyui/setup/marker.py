@@ -25,6 +25,7 @@ RESULT_FILES = (
     "distorch-times.json",
     "distorch-gpu-times.json",
     "distorch-samplings.json",
+    "distorch-trials.json",
     "distorch-remote-files.json",
     "distorch-offered-files.json",
     "distorch-model-digests.json",

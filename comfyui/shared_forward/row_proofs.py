@@ -6,10 +6,13 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Hashable, Mapping
+import functools
+from collections.abc import Mapping
+from typing import Any
 
 import torch
 
+from ..comfy_internals.host.json_file import JsonFile
 from ..lru import LRU
 
 MAX_ERROR = 0.01  # Of a prediction in a 16-bit type. A row alone gets other kernels than a batch.
@@ -17,14 +20,16 @@ MAX_FLOAT32_ERROR = 1e-3
 LOCAL_SIDE = 8  # An area of the latent with this side may have LOCAL_FACTOR times that error.
 LOCAL_FACTOR = 2
 MAX_PROOFS = 256
+MAX_STORED_PROOFS = 64
+FILE = JsonFile("distorch-trials.json", "the trials of patches")  # It has only digests and the names of variables.
 
 
 @dataclasses.dataclass
 class RowProof:
     """It covers one model with its patches, one schedule and one size. A patch may combine rows at a single step."""
 
-    passed: set[Hashable] = dataclasses.field(default_factory=set)  # Each stands for one part of one step.
-    required: frozenset[Hashable] | None = None  # The parts of all steps of the latest sampling that has ended.
+    passed: set[str] = dataclasses.field(default_factory=set)  # Each is the digest of one part of one step.
+    required: frozenset[str] | None = None  # The parts of all steps of the latest sampling that has ended.
     variables: dict[str, str] = dataclasses.field(default_factory=dict)  # The digest of each one that a step has read.
     has_been_late = False  # The partner's answer to a trial was.
 
@@ -43,16 +48,23 @@ class RowProof:
 
 
 class RowProofs:
-    """The trials of one process. Only ComfyUI's execution thread uses it."""
+    """Only ComfyUI's execution thread uses it. Complete proofs are stored, so that a picked image repeats later."""
 
     def __init__(self) -> None:
-        self._proofs: LRU[Hashable, RowProof] = LRU(MAX_PROOFS)
         self._refusals: LRU[str, str] = LRU(MAX_PROOFS)
 
-    def use(self, key: Hashable) -> RowProof:
-        """Returns the proof for a key, which is empty at first."""
+    @functools.cached_property
+    def _proofs(self) -> LRU[str, RowProof]:
+        return FILE.read(_parse) or LRU(MAX_PROOFS)
+
+    def use(self, key: str) -> RowProof:
+        """Returns the proof for a digest, which is empty at first."""
         proof = self._proofs[key] = self._proofs.get(key) or RowProof()
         return proof
+
+    def save(self) -> None:
+        complete = [item for item in self._proofs.items() if item[1].is_complete][-MAX_STORED_PROOFS:]
+        FILE.write({"proofs": {key: [sorted(proof.required or ()), proof.variables] for key, proof in complete}})
 
     def refuse(self, model: str, clause: str) -> None:
         self._refusals[model] = self._refusals.get(model) or clause
@@ -60,6 +72,13 @@ class RowProofs:
     def explain_refusal(self, model: str) -> str:
         """Returns a clause on why a model has first failed a trial, or ""."""
         return self._refusals.use(model) or ""
+
+
+def _parse(content: Any) -> LRU[str, RowProof]:
+    proofs: LRU[str, RowProof] = LRU(MAX_PROOFS)
+    for key, (parts, variables) in content["proofs"].items():
+        proofs[key] = RowProof(set(parts), frozenset(parts), dict(variables))
+    return proofs
 
 
 def agree(x: torch.Tensor, whole: torch.Tensor, part: torch.Tensor, dtype: torch.dtype) -> bool:

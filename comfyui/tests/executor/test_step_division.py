@@ -3,6 +3,7 @@
 
 """Which steps ComfyUI may share with a partner, and how it divides them."""
 
+import os
 import types
 import unittest
 from unittest import mock
@@ -228,6 +229,16 @@ class Proofs(unittest.TestCase):
             self.assertTrue(row_proofs.agree(x, x + 1, part, torch.float16), shape)
             (part[1, ..., :8, :8] if len(shape) > 3 else part[1, :, :64]).add_(0.05)
             self.assertFalse(row_proofs.agree(x, x + 1, part, torch.float16), shape)
+
+    def test_only_complete_proofs_outlast_a_restart(self):
+        self.addCleanup(os.remove, row_proofs.FILE.path)
+        os.makedirs(os.path.dirname(row_proofs.FILE.path), exist_ok=True)
+        earlier = row_proofs.RowProofs()
+        for key, passed in (("complete", {"a", "b"}), ("begun", {"a"})):
+            vars(earlier.use(key)).update(passed=passed, required=frozenset("ab"), variables={"mode": "1"})
+        earlier.save()
+        later = row_proofs.RowProofs()
+        self.assertEqual((later.use("complete"), later.use("begun")), (earlier.use("complete"), row_proofs.RowProof()))
 
     def test_another_value_of_a_variable_ends_a_proof(self):
         proof = row_proofs.RowProof({1}, frozenset({1}))

@@ -240,8 +240,9 @@ class PacksNodes(SharedRig):
     def make_patched_prompt(self, habit="", model="lora"):
         return make_guided_prompt("patch", patch=node("RowPatch", model=[model, 0], habit=habit))
 
-    def test_a_patch_with_independent_rows_is_shared_after_its_trial(self):
+    def test_a_patch_with_independent_rows_is_shared_after_its_stored_trial(self):
         self.assert_runs_on(self.make_patched_prompt(), self.ALONE, "node patch (RowPatch) patches the model")
+        self.comfyui.request("/probe/share-steps", {"is_equal": False, "restarts_trials": True})
         self.assert_runs_on(self.make_patched_prompt(), self.both)
         longer = self.make_patched_prompt()
         longer["sampler"]["inputs"]["steps"] += 1

@@ -91,6 +91,14 @@ def list_lacking(own: messages.Sources, other: messages.Sources) -> dict[str, st
     return {name: _name_pack(name) for name, digest in of_packs if digest != other["classes"].get(name)}
 
 
+@functools.cache
+def digest_code(packs: frozenset[str]) -> list[str]:
+    """Returns ComfyUI's version and the digests of some packs, by name. Updated code is equal only in this process."""
+    paths = sorted(path for path in catalog.list_packs() if catalog.name_pack(path) in packs)
+    digests = [f"{UPDATED} {START_TIME}" if each == UPDATED else each for each in map(digest_pack, paths)]
+    return [str(getattr(sys.modules.get("comfyui_version"), "__version__", "")), *digests]
+
+
 def _name_pack(class_name: str) -> str:
     cls = nodes.NODE_CLASS_MAPPINGS.get(class_name)
     pack = catalog.find_class_pack(cls) if cls else ""

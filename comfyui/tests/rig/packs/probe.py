@@ -283,6 +283,7 @@ def install(routes):
 
         With joins_late, that GPU joins at the second step. runtime replaces ComfyUI's own description of its runtime.
         With divides_tokens, min_speedup is that which the block check needs. wait_limits are those of a trial.
+        With restarts_trials, ComfyUI knows only the trials that it has stored.
         """
         fields = await request.json()
         is_equal = fields["is_equal"]
@@ -305,6 +306,8 @@ def install(routes):
         override(waiting, "_should_await_greeting", lambda *_: True)
         override(link, "join", join_late if fields.get("joins_late") else join)
         override(load("shared_forward.block_check"), "MIN_SPEEDUP", fields.get("min_speedup", 0))
+        if fields.get("restarts_trials"):
+            load("shared_forward.state").row_proofs = load("shared_forward.row_proofs").RowProofs()
         override(load("executor.shared_node"), "MIN_PIXELS", fields.get("min_pixels", 64 * 64))
         override(load("executor.patched_rows"), "WAIT_LIMITS", fields.get("wait_limits", (math.inf, math.inf)))
         override(steps, "describe_runtime", lambda: fields.get("runtime", describe_runtime()))
