@@ -209,7 +209,9 @@ class Waits(unittest.TestCase):
                 link, count = self.compute(lambda each: PatchedRows(Patch("n", "o", "v", True), each, 100), has_joined)
                 self.assertIn("n may need all parts", state.row_proofs.explain_refusal("o"))
             self.assertEqual((count, link.join.call_args.args, link.receive.called), (1, (1.0,), False))
-            self.assertEqual([0 < call.args[0] <= 4 for call in link.answers_within.call_args_list], [True] * has_joined)
+            self.assertEqual(
+                [0 < call.args[0] <= 4 for call in link.answers_within.call_args_list], [True] * has_joined
+            )
 
 
 class Proofs(unittest.TestCase):

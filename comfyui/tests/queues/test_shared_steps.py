@@ -250,7 +250,10 @@ class PacksNodes(SharedRig):
 
     def test_a_variable_that_only_the_last_step_reads_is_compared_after_the_trial(self):
         def make_offset_prompt(value):
-            prompt = {**self.make_patched_prompt("offset"), "set": node("SetOffset", samples=["latent", 0], value=value)}
+            prompt = {
+                **self.make_patched_prompt("offset"),
+                "set": node("SetOffset", samples=["latent", 0], value=value),
+            }
             prompt["sampler"]["inputs"]["latent_image"] = ["set", 0]
             return prompt
 
