@@ -8,6 +8,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"sync"
 	"time"
 
@@ -159,21 +160,18 @@ func grow(ctx context.Context, open func(tensor.Bytes) (*fetch, error)) (float64
 	}
 }
 
-// rate is the median's of some copies; enough says that they took long enough.
+// rate returns the bytes/s of the fastest of some copies, and whether that copy took long enough. The first copy also
+// touches the memory, and other programs can only delay a copy. A slow link gets only two copies.
 func (f *fetch) rate(ctx context.Context, n tensor.Bytes) (rate float64, enough bool, err error) {
-	first, err := f.seconds(ctx, n) // touches memory for the first time
-	if err != nil || ctx.Err() != nil {
-		return 0, false, cmp.Or(err, context.Cause(ctx))
+	fastest := math.Inf(1)
+	for i := range 1 + copyTimes {
+		seconds, err := f.seconds(ctx, n)
+		if err != nil || ctx.Err() != nil {
+			return 0, false, cmp.Or(err, context.Cause(ctx))
+		}
+		if fastest = min(fastest, seconds); i > 0 && fastest > 2*copyTimes*copyTime.Seconds() {
+			break
+		}
 	}
-	if first > 2*copyTimes*copyTime.Seconds() { // a slow link: one copy says enough
-		return float64(n) / first, true, nil
-	}
-	t, err := repeat(ctx, bound{rounds: copyTimes, most: copyTimes}, func() error {
-		_, err := f.seconds(ctx, n)
-		return err
-	})
-	if err != nil {
-		return 0, false, err
-	}
-	return float64(n) / t.median, t.median >= copyTime.Seconds(), nil
+	return float64(n) / fastest, fastest >= copyTime.Seconds(), nil
 }

@@ -4,7 +4,10 @@
 package measure_test
 
 import (
+	"context"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/engine/sim"
@@ -79,4 +82,37 @@ func TestSmallDevice(t *testing.T) {
 	if used, _, _ := s.Account(); used != 0 {
 		t.Errorf("%v are still in use", used)
 	}
+}
+
+// stalledSession delays its first wait by a second.
+type stalledSession struct {
+	engine.Session
+	hasStalled bool
+}
+
+func (s *stalledSession) Wait(ctx context.Context, e engine.Event) error {
+	if !s.hasStalled {
+		s.hasStalled = true
+		time.Sleep(time.Second)
+	}
+	return s.Session.Wait(ctx, e)
+}
+
+func TestOneStalledCopyDoesNotDecideTheRate(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const rate = 4e8
+		device := sim.Device{Name: "sim:0", Memory: 128 * tensor.MiB, H2D: rate, D2H: rate}
+		e, err := sim.New(sim.Config{Devices: []sim.Device{device}, Host: engine.NewAccount(0, "")})
+		if err != nil {
+			t.Fatal(err)
+		}
+		s, err := e.Open(t.Context(), "sim:0")
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer s.Close()
+		if b, err := measure.Copies(t.Context(), &stalledSession{Session: s}); err != nil || b.HostToDevice < 0.9*rate {
+			t.Errorf("measured %.3g bytes/s with the error %v, want %.3g", b.HostToDevice, err, rate)
+		}
+	})
 }
