@@ -296,7 +296,7 @@ def find_file(value: Any) -> str:
     return getattr(sys.modules.get(name), "__file__", None) or ""
 
 
-@functools.lru_cache(1 << 10)
+@functools.lru_cache(1 << 13)
 def find_file_origin(file: str) -> str:
     """Python's own code counts as PyTorch's. Code that was compiled from a string counts as a pack's."""
     if not file or file.startswith("<"):
@@ -307,7 +307,7 @@ def find_file_origin(file: str) -> str:
     for origin, sibling in ((COMFYUI, comfy.utils.__file__), (DISTORCH, _PACKAGE_FOLDER), (TORCH, torch.__file__)):
         if _is_beside(path, sibling):
             return origin
-    root = os.path.dirname(os.path.dirname(os.path.realpath(comfy.utils.__file__)))
+    root = os.path.dirname(os.path.dirname(_resolve_links(comfy.utils.__file__)))
     is_extra = path.startswith(os.path.join(root, "comfy_extras", ""))
     if is_extra or os.path.dirname(path) in (root, os.path.join(root, "comfy_api", "torch_helpers")):
         return COMFYUI_NODES
@@ -328,4 +328,9 @@ def is_standard_file(file: str) -> bool:
 
 def _is_beside(path: str, file: str) -> bool:
     """Returns whether a path is in or below the folder of a file."""
-    return path.startswith(os.path.join(os.path.dirname(os.path.realpath(file)), ""))
+    return path.startswith(os.path.join(os.path.dirname(_resolve_links(file)), ""))
+
+
+@functools.cache
+def _resolve_links(file: str) -> str:
+    return os.path.realpath(file)
