@@ -29,10 +29,10 @@ FIX = (
 BUILT_IN_FIX = "Update the GPU driver and PyTorch on {name}, and undo any overclocking or undervolting."
 ROUNDING = "Small differences are normal, because GPUs round differently."
 PASSED_WORKFLOW_CHECK = 'It has passed "Check with my workflow", which is a separate check.'
-SLOW_SLOT = "At that rate, only prompts with long steps are divided between them."
+SLOW_SLOT = "With such a slow slot, only prompts with long steps are divided."
 UNPINNED = "Those copies use unpinned RAM, because pinning is turned off or the driver refuses it."
 MIN_SLOT_RATE = 5e9  # Bytes per second. PCIe 4.0 x4 exceeds it, and PCIe 3.0 x4 does not.
-MIN_PINNABLE_BYTES = 64 << 20  # An agent measures a slot with copies of up to this size.
+MIN_PINNABLE_BYTES = 64 << 20  # An agent measures a slot with copies of up to this size. Doctor has this limit too.
 MAX_MODELS = 3  # whose passes are shown
 
 
