@@ -47,7 +47,7 @@ class SharedTokens(SharedSampling):
         self._member: Member | None = None
         self._descriptions: tuple[Hashable, ...] = ()  # See blocks.describe_blocks.
         self._whole_step_seconds = 0.0  # ComfyUI's time for the latest step alone, from the block check.
-        # Of the latest steps: the seconds beyond ComfyUI's share of that time.
+        # Of the latest steps: the seconds beyond ComfyUI's share of that time and the work before the blocks.
         self._delays = collections.deque([0.0] * JUDGED_STEPS, JUDGED_STEPS)
 
     def find_obstacle(self, guider: Any) -> str:
@@ -94,7 +94,8 @@ class SharedTokens(SharedSampling):
             outputs = self._compute_together(self._member, step, check)
             self._forecast_whole_step(combination, self._member.value_count, check)
         self._saved_seconds += self._expect_saving()
-        delay = time.perf_counter() - start - (self._whole_step_seconds - self._expect_saving())
+        own_seconds = self._member.undivided_seconds + self._whole_step_seconds - self._expect_saving()
+        delay = time.perf_counter() - start - own_seconds
         self._delays.append(delay if self.is_divided and check is None else 0.0)
         if self._exchange is not None and not self.is_divided:  # Loading says nothing about later steps.
             self._exchange.waited_seconds = [0.0] * (1 + len(self._links))

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -32,6 +33,8 @@ class Member:
     def __init__(self, patcher: Any, exchange: Exchange, shares: Sequence[int]) -> None:
         """Raises Refused if this GPU cannot compute a part of the tokens, although ComfyUI's can."""
         self.value_count = 0  # Of the tensors that the latest step has divided. Its time is about proportional.
+        self.undivided_seconds = 0.0  # Of the latest step, before each forward's first divided block.
+        self._undivided_since: float | None = None  # It is None from that block until the forward's end.
         self._patcher = patcher
         self._model = patcher.model.diffusion_model
         self._group = tokens.Group(exchange.rank, shares, exchange, rules.dispatch)
@@ -49,6 +52,8 @@ class Member:
         free_bytes is ComfyUI's free GPU memory, by which all members then batch the conditions.
         """
         self.value_count = 0
+        self.undivided_seconds = 0.0
+        self._undivided_since = time.perf_counter()
         self._check = check
         dispatch = rules.dispatch if check is None else functools.partial(_check_operation, check)
         self._group = self._group._replace(dispatch=dispatch, run_outside=check.run_outside if check else None)
@@ -79,7 +84,10 @@ class Member:
             override = functools.partial(_run_checked, attention.override, None, options.get(speed.OVERRIDE))
             kwargs["transformer_options"] = {**options, speed.OVERRIDE: override}
         with tokens.activating(self._group), contextlib.ExitStack() as self._restorers:
-            return tokens.gather(forward(*args, **kwargs))
+            output = tokens.gather(forward(*args, **kwargs))
+        if self._undivided_since is None:
+            self._undivided_since = time.perf_counter()
+        return output
 
     def _run_block(self, index: int, forward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Divides the first long argument of the form [batch, tokens, features], unless one is divided already.
@@ -108,6 +116,10 @@ class Member:
         return result
 
     def _run_divided(self, index: int, forward: Callable[..., Any], call: Call) -> Any:
+        if self._undivided_since is not None:
+            self._group.exchange.bus.synchronize()  # The GPU may still compute a ControlNet.
+            self.undivided_seconds += time.perf_counter() - self._undivided_since
+            self._undivided_since = None
         if self._check is None:
             return forward(*call[0], **call[1])
         return self._check.run(index, self._blocks[index], forward, call)

@@ -348,12 +348,13 @@ class Tokens(SharedRig):
         self.comfyui.request("/distorch/retry", {})
         self.assertEqual(self.list_gpus(self.comfyui.run(make_large_prompt())), self.both, self.comfyui.read_log())
 
-    def time_steps(self, whole_seconds, seconds):
-        self.comfyui.request("/probe/time-divided-steps", {"whole_seconds": whole_seconds, "seconds": seconds})
+    def time_steps(self, whole_seconds, seconds, **fields):
+        fields.update(whole_seconds=whole_seconds, seconds=seconds)
+        self.comfyui.request("/probe/time-divided-steps", fields)
 
-    def count_divided_steps(self, seconds):
+    def count_divided_steps(self, seconds, **fields):
         """seconds has the time of each step if it is divided. A whole one takes an hour."""
-        self.time_steps(3600, seconds)
+        self.time_steps(3600, seconds, **fields)
         prompt = make_large_prompt(sampler=make_sampler(steps=len(seconds)))
         start = len(self.comfyui.read_events())
         result = self.comfyui.run(prompt)
@@ -366,6 +367,9 @@ class Tokens(SharedRig):
     def test_first_steps_that_are_no_faster_than_whole_ones_leave_the_rest_undivided(self):
         self.assertEqual(self.count_divided_steps([3600] * 5), 3)
         self.assertIn("ComfyUI is faster than waiting", self.rig.read_status()["note"])
+
+    def test_a_slow_controlnet_does_not_end_the_division(self):
+        self.assertEqual(self.count_divided_steps([4000] * 5, undivided_seconds=2000), 5)
 
     def test_a_game_ends_the_division_but_loading_and_one_slow_step_do_not(self):
         self.assertEqual(self.count_divided_steps([9000, 5000, 2000, 5000, 5000, 5000]), 5)

@@ -4,6 +4,7 @@
 """A small model's divided forward, its block check and its refusals."""
 
 import copy
+import threading
 import types
 import unittest
 from unittest import mock
@@ -14,7 +15,7 @@ import torch
 from torch.nn import functional
 
 from comfyui.comfy_internals.host import speed
-from comfyui.shared_forward import block_check, blocks, tokens
+from comfyui.shared_forward import block_check, blocks, member, tokens
 from comfyui.shared_forward.block_check import BlockCheck, TooSlow
 from comfyui.shared_forward.exchange import MemberLost
 from comfyui.shared_forward.member import Member
@@ -103,6 +104,25 @@ class Steps(unittest.TestCase):
             torch.testing.assert_close(output, self.compute_whole(Model()))
         self.assertEqual([model.blocks[3].qkv.token_counts for model in self.models], [[512], [256], [256]])
         self.assertEqual(self.exchange_count, 5)
+
+    def test_only_the_time_before_each_forwards_blocks_counts_as_undivided(self):
+        clock = threading.local()
+        self.patch(member, "time", types.SimpleNamespace(perf_counter=lambda: clock.now))
+
+        def work(end):
+            clock.now = 0
+            model = Model()
+            model.blocks[1].register_forward_pre_hook(lambda *_: setattr(clock, "now", clock.now + 100))
+            patcher = types.SimpleNamespace(model=types.SimpleNamespace(diffusion_model=model), get_free_memory=None)
+            own = Member(patcher, end, (1, 1))
+            with own.dividing(0, None):
+                for control_seconds in (3, 4):
+                    clock.now += control_seconds
+                    model(X, transformer_options={})
+                end.broadcast(0)
+            return own.undivided_seconds
+
+        self.assertEqual(run_members(2, work, slot_bytes=1 << 16), [7, 7])
 
     def test_a_buffer_for_the_outputs_of_blocks_costs_no_exchange(self):
         for output in self.divide(Model(has_buffer=True), is_checked=False):

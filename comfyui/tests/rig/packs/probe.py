@@ -323,6 +323,7 @@ def install(routes):
         def forecast(self, *args):
             forecast_whole_step(self, *args)
             self._whole_step_seconds = fields["whole_seconds"]
+            self._member.undivided_seconds = fields.get("undivided_seconds", 0.0)
             script.record("divided step")
             added.append(fields["seconds"].pop(0))
 
