@@ -39,9 +39,9 @@ def log(event: str, detail: object) -> None:
         print(event, detail, file=file)
 
 
-@dataclasses.dataclass
+@dataclasses.dataclass(slots=True)
 class Weights:
-    """The weights that a stand-in would have."""
+    """The weights that a stand-in would have. With slots, distorch takes no field for a setting of the model."""
 
     size: int  # In bytes, with 16 bits for each value.
     name: str  # It is equal in all processes.
