@@ -302,7 +302,7 @@ chaos: $(BIN)/distorch-chaos ## SEEDS=1-300: a fault for each seed, in every pha
 $(BIN)/distorch-chaos: # always asked, as above
 	$(GO) build -tags chaosclock -ldflags '-s -w -checklinkname=0 -X main.stamp=$(RELEASE)+chaos' -o $@ ./cmd/distorch
 
-test-windows: ## the Windows build under Wine, which it installs into STORE; WINDOWS_TESTS=short, go, torch, button, comfyui, archive, guest, all or a list of packages
+test-windows: ## the Windows build under Wine, which it installs into STORE; WINDOWS_TESTS=short, go, torch, button, comfyui, archive, guest, packs, all or a list of packages
 	sh test/windows/run.sh '$(STORE)' '$(or $(WINDOWS_TESTS),$(TESTS),all)' -p 4 -shuffle=$(SEED) -timeout=20m $(TESTFLAGS)
 
 # WEED=FILE names a SeaweedFS program that is installed already.

@@ -2,7 +2,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: Apache-2.0
 
-# run.sh STORE short|go|torch|button|comfyui|archive|guest|all|PACKAGES [TEST FLAGS] runs Go tests as Windows programs under Wine.
+# run.sh STORE short|go|torch|button|comfyui|archive|guest|packs|all|PACKAGES [TEST FLAGS] runs Go tests as Windows programs under Wine.
 # STORE keeps Wine, Python and the test binaries. `make test-windows` calls it in the root of the repository.
 set -eu
 here=$PWD/test/windows
@@ -42,13 +42,14 @@ provide_python() {
 	echo "$pins" >"$1/installed"
 }
 
-# provide_comfyui DIR arranges a copy of COMFYUI_DIR as a portable build, without the user's files.
+# provide_comfyui DIR [REQUIREMENTS] arranges a copy of COMFYUI_DIR as a portable build, without the user's files.
 provide_comfyui() {
 	[ -f "${COMFYUI_DIR:-}/main.py" ] || { echo "COMFYUI_DIR='${COMFYUI_DIR:-}' has no main.py: set it to a checkout of ComfyUI" >&2; exit 2; }
 	# The test needs neither the web page nor OpenGL. ComfyUI pins its own comfy-kitchen.
 	provide_python "$1/python_embeded" "$(
 		grep -viE '^(comfyui[-_]|comfy-angle|pyopengl)' "$COMFYUI_DIR/requirements.txt"
 		grep -v '^comfy-kitchen' tools/python/requirements.txt
+		echo "${2:-}"
 	)"
 	[ -f "$1/python_embeded/python314.zip" ] || sh "$here/zip-library.sh" "$1/python_embeded"
 	rm -rf "$1/ComfyUI/custom_nodes"
@@ -134,12 +135,21 @@ comfyui | archive)
 	fi
 	run_tests ./test/windows -run "^$name\$" "$@"
 	;;
-guest)
+guest | packs)
 	python=.cache/comfyui-venv/bin/python
 	[ -x $python ] || { echo "there is no $python: run make test-comfyui first" >&2; exit 2; }
-	provide_comfyui "$WINE_PORTABLE"
+	libraries=
+	set --
+	if [ "$selection" = packs ]; then
+		[ -d "${PACKS:-}" ] || { echo "PACKS='${PACKS:-}' is no folder: set it to one with the checkouts of the node packs" >&2; exit 2; }
+		WINE_PORTABLE=$profile/Documents/ComfyUI_with_packs
+		libraries=$(entries pack_requirements.txt)
+		# shellcheck disable=SC2086 # a list of words
+		set -- --packs "$PACKS" ${COMFYUIFLAGS:-}
+	fi
+	provide_comfyui "$WINE_PORTABLE" "$libraries"
 	env -u GOOS -u GOARCH make -s build
-	with_wine $python -B comfyui/tests/real/served_seeds.py --suite wine-guest --comfyui "$COMFYUI_DIR" --distorch bin/distorch
+	with_wine $python -B comfyui/tests/real/served_seeds.py --suite "wine-$selection" --comfyui "$COMFYUI_DIR" --distorch bin/distorch "$@"
 	;;
 *) run_tests "$selection" "$@" ;;
 esac

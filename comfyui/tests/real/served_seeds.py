@@ -18,6 +18,7 @@ With --suite node-outputs, it compares sequences of edited prompts on a second G
 --suite pickle-packs has a guest load the pickle of Frame-Interpolation, from the folder --packs, from its own PC.
 --suite versions has a PC with the release in --other-comfyui prove itself, and then serve.
 --suite wine-guest needs Wine, so `make test-windows WINDOWS_TESTS=guest` runs it.
+--suite wine-packs is guest-packs with a guest under Wine. `make test-windows WINDOWS_TESTS=packs PACKS=DIR` runs it.
 """
 
 import argparse
@@ -37,7 +38,7 @@ from served.guests import GuestPrompts
 from served.wine_guest import WineGuest
 from two_pcs.laptop import LaptopWithGuest, LaptopWithPacks
 from two_pcs.own_models import OwnModels
-from two_pcs.real_packs import GuestWithPacks
+from two_pcs.real_packs import GuestWithPacks, WineGuestWithPacks
 from two_pcs.versions import OtherRelease
 
 SUITES = {
@@ -54,6 +55,7 @@ SUITES = {
     "pickle-packs": OwnModels,
     "versions": OtherRelease,
     "wine-guest": WineGuest,
+    "wine-packs": WineGuestWithPacks,
 }
 
 
@@ -71,7 +73,7 @@ def main():
     case = SUITES[options.suite]
     case.options = options
     options.only = options.only or ["test_seeds" if hasattr(case, "test_seeds") else "test"]
-    needs_packs = case in (RealPacks, GuestWithPacks, LaptopWithPacks, OwnModels)
+    needs_packs = options.suite.endswith("-packs")
     if needs_packs and not options.packs:
         parser.error(f"the suite {options.suite} needs --packs")
     if options.packs and not needs_packs:

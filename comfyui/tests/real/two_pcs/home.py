@@ -113,11 +113,17 @@ class Home:
             env["DISTORCH_WAIT_MINUTES"] = "5"
             self.den = PC(checkouts[0], folder / "den", gpus[0], env, [*packs, *dens_packs])
             stack.callback(self.den.comfy.stop)
-            self.attic = PC(checkouts[1], folder / "attic", gpus[1], {}, packs)
-            stack.callback(self.attic.comfy.stop)
+            self.attic = self._make_attic(stack, checkouts[1], folder / "attic", gpus[1], packs)
             self.den.comfy.wait()
-            self.attic.comfy.wait()
             self.stop = stack.pop_all().close
+
+    def _make_attic(
+        self, stack: contextlib.ExitStack, checkout: pathlib.Path, folder: pathlib.Path, gpu: str, packs: Sequence[Any]
+    ) -> Any:
+        attic = PC(checkout, folder, gpu, {}, packs)
+        stack.callback(attic.comfy.stop)
+        attic.comfy.wait()
+        return attic
 
     def start_agents(self) -> None:
         self._start_agent("den", self.den, {})

@@ -4,14 +4,18 @@
 """The workflows of third-party node packs, which another PC's guest computes."""
 
 import argparse
+import pathlib
 import shutil
 import unittest
+from collections.abc import Sequence
 from typing import Any
 
 import numpy
 from node_outputs import real_packs
 from node_outputs.checks import plain
-from node_outputs.pc import MAX_LOCAL_SHARE
+from node_outputs.pc import MAX_LOCAL_SHARE, PACKS
+from served.household import PACKS as SERVED_PACKS
+from served.wine_guest import WinePC
 
 from .home import Build, Home, Result
 
@@ -21,16 +25,18 @@ PACKS_MODELS = "custom_nodes/ComfyUI-Frame-Interpolation/ckpts"
 WORKFLOWS = (plain, real_packs.fp8_with_lora, *real_packs.WORKFLOWS)
 # These nodes stay in ComfyUI, because they read their pack's settings. A guest reads no such file of its own PC.
 OWN_FILES = {real_packs.face_detailer: "impact-pack.ini"}
+MAX_WINE_ERROR = 0.02  # Relative L2. The CPU computes in float32 where the simulated GPU has 16 bits.
 
 
 class GuestWithPacks(unittest.TestCase):
     options: argparse.Namespace  # It has comfyui, distorch, packs, folder and only.
+    HOME = Home
 
     @classmethod
     def setUpClass(cls) -> None:
         options = cls.options
         both, only_den = ([options.packs / name for name in names] for names in (real_packs.PACKS, SENDERS_PACKS))
-        home = cls.home = Home(options, cls.__name__, [options.comfyui] * 2, ["rtx3060"] * 2, both, only_den)
+        home = cls.home = cls.HOME(options, cls.__name__, [options.comfyui] * 2, ["rtx3060"] * 2, both, only_den)
         cls.addClassCleanup(home.stop)
         home.den.write_models()
         shutil.copytree(home.den.models, home.attic.models, dirs_exist_ok=True)
@@ -52,12 +58,37 @@ class GuestWithPacks(unittest.TestCase):
         alone, products = self.alone[build]
         served, served_products = self.compute(build, "served", distorch_run_on="attic")
         self.assertEqual((alone.error, served.error), ("", ""))
-        numpy.testing.assert_array_equal(served.values, alone.values)
+        self.assert_same_image(served.values, alone.values)
         note = self.home.read_status()["note"]
         if build in OWN_FILES:
             self.assertIn(OWN_FILES[build], note)
         else:
             self.assertLess(served_products, MAX_LOCAL_SHARE * products, note)
+
+    def assert_same_image(self, served: Any, alone: Any) -> None:
+        numpy.testing.assert_array_equal(served, alone)
+
+
+class MixedHome(Home):
+    """Its attic runs under Wine, and computes on the CPU."""
+
+    def _make_attic(self, _stack: Any, _checkout: Any, folder: pathlib.Path, _gpu: str, packs: Sequence[Any]) -> WinePC:
+        fixtures = (path for path in (*PACKS.glob("*.py"), SERVED_PACKS / "small_models.py") if path.stem != "meter")
+        return WinePC(folder, [*packs, *fixtures])
+
+    def start_attic(self) -> None:
+        self.attic.start_agent(self.cluster, self.attic.models, all_nodes=True)
+
+
+class WineGuestWithPacks(GuestWithPacks):
+    """Wine has no Landlock, so only the observation of native calls protects the results."""
+
+    HOME = MixedHome
+
+    def assert_same_image(self, served: Any, alone: Any) -> None:
+        error = numpy.linalg.norm(served - alone) / numpy.linalg.norm(alone)
+        print(f"within {error:.1e}", end=" ")
+        self.assertLess(error, MAX_WINE_ERROR)
 
 
 def name_test(build: Build) -> str:
