@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
+from ..scheduler.gpus import GPU
 from ..setup.route_table import add_route
 from . import verdict
 from .store import Outcome
@@ -28,13 +29,31 @@ FIX = (
 BUILT_IN_FIX = "Update the GPU driver and PyTorch on {name}, and undo any overclocking or undervolting."
 ROUNDING = "Small differences are normal, because GPUs round differently."
 PASSED_WORKFLOW_CHECK = 'It has passed "Check with my workflow", which is a separate check.'
+SLOW_SLOT = "At that rate, only prompts with long steps are divided between them."
+UNPINNED = "Those copies use unpinned RAM, because pinning is turned off or the driver refuses it."
+MIN_SLOT_RATE = 5e9  # Bytes per second. PCIe 4.0 x4 exceeds it, and PCIe 3.0 x4 does not.
+MIN_PINNABLE_BYTES = 64 << 20  # An agent measures a slot with copies of up to this size.
 MAX_MODELS = 3  # whose passes are shown
 
 
 def describe_outcome(outcome: Outcome) -> str:
     if outcome.source == "built-in":
         return f"In the built-in check, {outcome.model} {verdict.describe_error(outcome.error, 'the exact result')}."
+    if outcome.source == "division":
+        difference = verdict.describe_error(outcome.error, "the whole step")
+        return f"{outcome.model}: A step divided by tokens {difference}, so that workflow is no longer divided."
     return f"{outcome.model}: Its result {verdict.describe_error(outcome.error)}."
+
+
+def describe_slot(gpu: GPU) -> list[str]:
+    """Returns the sentences on the slot of a GPU in ComfyUI's PC, once its agent has measured it."""
+    if not gpu.is_local or not gpu.slot_rate:
+        return []
+    own = f", and that of ComfyUI's GPU {gpu.own_slot_rate / 1e9:.1f} GB/s" if gpu.own_slot_rate else ""
+    lines = [f"Its slot copies {gpu.slot_rate / 1e9:.1f} GB/s{own}."]
+    if gpu.pinnable_bytes is not None and gpu.pinnable_bytes < MIN_PINNABLE_BYTES:
+        return [*lines, UNPINNED]
+    return [*lines, SLOW_SLOT] if min(gpu.slot_rate, gpu.own_slot_rate or gpu.slot_rate) < MIN_SLOT_RATE else lines
 
 
 def describe_gpu(
@@ -44,7 +63,7 @@ def describe_gpu(
 
     models are the latest workflow's files, and unchecked has a sentence for each without an outcome.
     """
-    if failures := [outcome for outcome in outcomes if not outcome.has_passed]:
+    if failures := [outcome for outcome in outcomes if outcome.blames_gpu]:
         is_used = all(outcome.is_overridden for outcome in failures)
         state, actions = (OVERRIDDEN, [EXCLUDE, AGAIN]) if is_used else (EXCLUDED, [USE, AGAIN])
         fix = BUILT_IN_FIX if any(outcome.source == "built-in" for outcome in failures) else FIX
@@ -62,6 +81,9 @@ def describe_gpu(
             lines.append(ROUNDING)
         elif any(o.source == "workflow" and (not models or o.model in models) for o in outcomes):
             lines.append(PASSED_WORKFLOW_CHECK)
+    if divisions := [outcome for outcome in outcomes if outcome.source == "division"]:
+        lines += map(describe_outcome, divisions)
+        actions = actions or [AGAIN]
     return {
         "name": name,
         "state": state,

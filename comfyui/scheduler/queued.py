@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Container, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from ..prompts import graph
 from ..prompts.graph import Prompt
@@ -43,6 +43,16 @@ class Held:
     sockets: frozenset[int] | None  # Those that hold only data, or None if a child cannot use any.
     inputs: Inputs | None = None  # The inputs from which it was computed early.
     stamps: dict[str, tuple[int, ...]] = dataclasses.field(default_factory=dict)  # Of the files that it named then.
+    data_bytes: int | None = None  # It is None unless all outputs are data.
+    is_reused: bool = False  # ComfyUI takes these outputs of an earlier prompt instead of running the node.
+
+
+class EarlierResults(NamedTuple):
+    """The outputs of a finished prompt's samplers and of the costly nodes after them. All nodes are digests."""
+
+    outputs: dict[str, Held]
+    nodes: frozenset[str]  # All such nodes, including those whose outputs are not kept.
+    impure_ancestors: frozenset[str]  # The outputs are valid while ComfyUI's cache has these nodes.
 
 
 @dataclasses.dataclass(eq=False)
@@ -126,6 +136,15 @@ class SharedSampler:
     first_question: float = math.inf  # The time at which ComfyUI was ready for its first step.
 
 
+class SamplerTime(NamedTuple):
+    """The fields of events.SamplerTimed."""
+
+    seconds: float | None = None
+    gpus: tuple[str, ...] = ()
+    work: str = ""
+    alone_seconds: float | None = None
+
+
 @dataclasses.dataclass(eq=False)
 class Running:
     """The prompt whose turn it is."""
@@ -146,8 +165,7 @@ class Running:
     wanted: dict[str, Origin] = dataclasses.field(default_factory=dict)  # See pins.list_wanted.
     origins: dict[str, Origin] = dataclasses.field(default_factory=dict)  # By the samplers that have ended.
     members: dict[str, set[str]] = dataclasses.field(default_factory=dict)  # By sampler: the GPUs that have answered.
-    sampler_seconds: dict[str, float] = dataclasses.field(default_factory=dict)  # See events.SamplerTimed.
-    answering_gpus: dict[str, tuple[str, ...]] = dataclasses.field(default_factory=dict)  # The same.
+    sampler_times: dict[str, SamplerTime] = dataclasses.field(default_factory=dict)  # By the samplers that have run.
     job: Job | None = None  # The job whose results it adopts, until one has missed.
     taken_job: Job | None = None  # The same, also after a miss.
     gpu: str = ""  # The only GPU that its split model may use.
@@ -160,6 +178,7 @@ class Running:
     chosen_obstacle: str = ""  # A clause on why that GPU's worker cannot compute this one prompt.
     miss_reason: str = ""  # It completes "because of", if its job has differed from this prompt.
     is_repetition: bool = False  # ComfyUI's cache has its samplers from the previous prompt.
+    expects_cache_hit: bool = False  # It is a repetition, and those samplers have finished and were not evicted.
     is_new_workflow: bool = False  # The previous prompt with a sampler was of another kind.
     is_placed: bool = False  # It has chosen between its job and ComfyUI.
     is_delegated: bool = False  # A job or a chosen GPU computes its samplers.
@@ -170,6 +189,8 @@ class Running:
     shared_sampler: SharedSampler | None = None
     partner_jobs: dict[str, Job] = dataclasses.field(default_factory=dict)  # By GPU: those for that sampler.
     partner_obstacle: str = ""  # A clause on why ComfyUI computes all further steps alone.
+    whole_reason: str = ""  # A clause on why ComfyUI has computed one of its samplings alone. See events.Whole.
+    may_share_later: bool = False  # Such a reason was temporary.
     waited_seconds: float = 0.0  # For results that had not arrived.
     offered: set[str] = dataclasses.field(default_factory=set)  # The digests of its nodes that have run.
 

@@ -20,7 +20,7 @@ import case
 import comfy.model_management as mm
 import torch
 
-from comfyui.checks import exclusions, store
+from comfyui.checks import exclusions, status, store
 from comfyui.cluster import connection
 from comfyui.cluster.endpoint import machine, unload
 from comfyui.cluster.endpoint import state as endpoint_state
@@ -115,6 +115,22 @@ class Case(unittest.TestCase):
         self.enterContext(mock.patch.object(torch.version, "hip", hip))
         self.enterContext(mock.patch.object(mm, "get_torch_device", lambda: torch.device("cuda", 0)))
         return reserved
+
+
+class Slots(Case):
+    def describe(self, *rates, **changes):
+        devices = (make_device(index, slot_bytes_per_second=rate) for index, rate in enumerate(rates))
+        (gpu,) = self.list_gpus(make_node("den", *devices, **changes))
+        return status.describe_slot(gpu)
+
+    def test_the_check_names_both_rates_and_their_consequence(self):
+        rates = "Its slot copies 25.0 GB/s, and that of ComfyUI's GPU {} GB/s."
+        self.assertEqual(self.describe(13e9, 25e9), [rates.format(13.0)])
+        self.assertEqual(self.describe(3.2e9, 25e9), [rates.format(3.2), status.SLOW_SLOT])
+        self.assertEqual(self.describe(3.2e9, 25e9, pinnable_bytes=0), [rates.format(3.2), status.UNPINNED])
+
+    def test_an_unmeasured_slot_has_no_sentence(self):
+        self.assertEqual(self.describe(None, None), [])
 
 
 class OwnGPU(Case):
@@ -294,6 +310,14 @@ class Listing(Case):
     def test_a_pc_without_a_gpu_counts_only_in_a_cluster_without_any(self):
         self.assertEqual(self.list_absences(make_node("den"), make_node("attic")), {"attic": ""})
         self.assertEqual(self.list_absences(DEN, make_node("attic"))["attic"], gpus.NO_GPU)
+
+    def test_a_pc_without_a_gpu_holds_a_model_only_if_a_plan_has_reserved_memory(self):
+        """Its guest runs the setup's test only while the agent holds no model."""
+        for free, expected in ((8 << 30, False), (7 << 30, True)):
+            node = make_node("attic", direct_jobs="accepted")
+            node["devices"] = [{**node["devices"][0], "memory": 8 << 30, "free": free}]
+            (pc,) = self.list_gpus(node, own=None)
+            self.assertEqual(pc.holds_agents_model, expected)
 
     def test_keys_are_unique_and_survive_renumbering(self):
         def list_keys(*devices):

@@ -123,6 +123,21 @@ class Variables(unittest.TestCase):
         self.variables.assign(used, self.own_node, "attic")
         return ""
 
+    def test_a_wrapper_that_only_stores_the_arguments_of_a_layer_changes_no_variable(self):
+        source = """
+            class Unit: options = None
+            def wrap(func):
+                def {name}(self, options):
+                    Unit.options = options
+                    return func(self, options)
+                return {name}
+            block = wrap(lambda self, options: options)
+            def run(self, text): block(self, [text, object])
+        """
+        for name, cause in (("forward", ""), ("decode", "changed my_code.Unit.options")):
+            self.load(source.format(name=name))
+            self.assertEqual(self.serve(), cause)
+
     def test_each_kind_of_change_is_found_and_a_second_one_keeps_the_node_in_comfyui(self):
         for name, source in (
             ("my_code.H", "H = []\ndef run(self, text): H.append(text)"),
@@ -559,7 +574,7 @@ class Variables(unittest.TestCase):
         observed = {"variables": observation.usage, "code": {}, "unused_code": [], "files": {}}
         answer = payload.encode({"outputs": [x], "observed": observed}, "rows")
         tracer = mock.Mock(variables=self.variables, code=mock.Mock(describe=dict))
-        link = partner_link.PartnerLink(mock.Mock(), tracer, mock.Mock(), mock.Mock())
+        link = partner_link.PartnerLink(mock.Mock(), tracer, "sampler", mock.Mock(), mock.Mock())
         link._job = mock.Mock(job=mock.Mock(is_guest=False), rows=mock.Mock(await_answer=lambda _: answer))
         self.assertEqual(link.receive(0, 0), [x])
         self.own.GAIN = 2.0

@@ -4,6 +4,7 @@
 """Single prompts whose forwards ComfyUI divides by tokens with the children in its PC."""
 
 import dataclasses
+import math
 import unittest
 
 from prompts import sampler
@@ -64,9 +65,10 @@ class Origins(unittest.TestCase):
 
 
 class Tokens(unittest.TestCase):
-    def start(self, *slowdowns, is_local=True, **settings):
+    def start(self, *slowdowns, is_local=True, slot_rate=0.0, **settings):
         """The first slowdown is that of ComfyUI's GPU."""
-        others = [GPU(f"gpu {index}", each, is_local=is_local) for index, each in enumerate(slowdowns[1:], 1)]
+        fields = {"is_local": is_local, "slot_rate": slot_rate}
+        others = [GPU(f"gpu {index}", each, **fields) for index, each in enumerate(slowdowns[1:], 1)]
         household = Household([GPU(OWN_GPU, slowdowns[0]), *others])
         household.settings = dataclasses.replace(household.settings, **settings)
         self.world = World(household)
@@ -99,14 +101,24 @@ class Tokens(unittest.TestCase):
         sent = (action.job for action in self.world.actions if isinstance(action, actions.SendJob))
         return [job.purpose for job in sent if not job.is_built_in]
 
-    def test_equal_gpus_divide_each_template_from_the_first_run(self):
+    def test_equal_gpus_divide_each_template_with_long_steps_from_the_first_run(self):
         for slowdowns, shares in (([RTX_3060] * 2, (50, 50)), ([1, 1], (50, 50)), ([1] * 4, (25,) * 4)):
-            for model in (Z_IMAGE, KLEIN, FLUX, QWEN, WAN, LTX):
+            for model in (FLUX, QWEN, WAN, LTX, *([Z_IMAGE, KLEIN] if RTX_3060 in slowdowns else [])):
                 with self.subTest(slowdowns=slowdowns, model=model.name):
                     self.start(*slowdowns)
                     self.assertEqual(self.list_shares(model), (True, shares))
                     self.assertEqual(self.history["warning"], "", "the team has had the first step")
                     self.assertLess(self.seconds, model.load_seconds + 0.85 * self.time_alone())
+
+    def test_short_steps_are_divided_once_comfyui_has_timed_their_kernels(self):
+        fast = Z_IMAGE._replace(step_seconds=Z_IMAGE.step_seconds / division.MAX_KERNEL_SPEEDUP)
+        for model, shares in ((Z_IMAGE, (True, (50, 50))), (fast, None)):
+            self.start(1, 1)
+            self.assertEqual([self.list_shares(model) for _ in range(2)], [None, shares])
+
+    def test_a_slow_slot_divides_wan_but_not_z_image(self):
+        self.start(1, 1, slot_rate=3.2e9)
+        self.assertEqual([self.list_shares(model) for model in (Z_IMAGE, Z_IMAGE, WAN)], [None, None, (True, (50, 50))])
 
     def test_an_rtx_3090_with_a_3060_divides_wan_but_not_z_image(self):
         self.start(1, RTX_3060)
@@ -128,12 +140,12 @@ class Tokens(unittest.TestCase):
             self.start(*[1] * count)
             self.assertEqual(self.list_shares(GUIDED), expected)
 
-    def test_a_guest_a_unet_and_a_queue_get_no_tokens(self):
+    def test_a_guest_a_unet_and_a_queue_without_idle_gpus_get_no_tokens(self):
         self.start(1, 1, is_local=False)
         self.assertIsNone(self.run_image(FLUX))
         self.start(1, 1)
         self.assertIsNone(self.run_image(FLUX._replace(has_tokens=False)))
-        self.world.run_queue([Prompt(f"queued {number}", FLUX) for number in range(5)])
+        self.world.run_queue([Prompt(f"queued {number}", FLUX) for number in range(4)])
         self.assertNotIn(Purpose.ROWS, self.list_purposes())
 
     def test_without_the_setting_only_equal_gpus_divide_a_video(self):
@@ -201,7 +213,7 @@ class Tokens(unittest.TestCase):
         self.assertLess(self.seconds, self.time_alone())
 
     def test_a_long_prompt_starts_its_child_and_a_short_one_does_not_wait_for_that(self):
-        for model, is_divided in ((WAN, True), (Z_IMAGE, False)):
+        for model, is_divided in ((WAN, True), (FLUX._replace(steps=65), True), (Z_IMAGE, False)):
             self.start(1, 1)
             self.run_image(model)
             self.world.rest()
@@ -310,6 +322,16 @@ class TwoSamplers(Script):
         self.now += 2
         decision = self.ask_for(index=1)
         self.assertEqual((decision.choice, decision.job.gpu), (Choice.COMPUTE, self.NAMES[1]))
+
+    def test_the_first_step_waits_for_a_loading_child_but_not_for_a_silent_one(self):
+        self.post(events.SharingBegan("sampler", self.team))
+        for job in self.list_jobs(Purpose.PRELOAD):
+            self.report(events.JobEnded(job.id))
+        self.report(events.JobStepped(self.list_jobs(Purpose.ROWS)[0].id, "sampler", 1, 2))  # It is the greeting.
+        for seconds, choice in ((60, Choice.WAIT), (600, Choice.COMPUTE)):
+            self.now += seconds
+            question = events.RowsMissing("sampler", self.team, self.team.partners[0], math.inf, seconds)
+            self.assertIs(self.ask(question, actions.Decision).choice, choice)
 
     def test_slow_slots_end_the_division_for_the_second_sampler_too(self):
         self.post(events.SharingBegan("sampler", self.team))

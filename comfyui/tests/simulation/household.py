@@ -30,6 +30,7 @@ class Model(NamedTuple):
     head_seconds: float = 0.2
     tail_seconds: float = 0.4
     load_seconds: float = 3.0
+    read_seconds: float = 0.0  # The file cache saves later processes in ComfyUI's PC this part of a load.
     copy_seconds: float = 0.0  # For another GPU's first job.
     forwards_per_step: int = 1  # It is 2 with guidance, which two GPUs can share.
     has_tokens: bool = False  # Its file is that of a transformer.
@@ -46,6 +47,7 @@ class Prompt(NamedTuple):
     megapixels: float = 1.0
     has_sound: bool = False  # Only ComfyUI can read that sound.
     has_showing_sampler: bool = False  # A worker may refuse such a sampler.
+    has_drawn_seed: bool = False  # A pack's node draws the seed at each turn, so all such prompts look equal.
     run_on: str = ""
 
 
@@ -64,6 +66,7 @@ class GPU:
     model_slowdowns: dict = dataclasses.field(default_factory=dict)  # Further factors, by the name of a model.
     outages: tuple = ()
     is_local: bool = True  # It is in ComfyUI's PC, and gets a child. Otherwise its PC accepts a guest child.
+    slot_rate: float = 0.0  # As its agent reports it. Only the forecasts see it.
 
     def find_outage(self, time):
         return next((outage for outage in self.outages if outage.start <= time < outage.end), None)
