@@ -108,6 +108,7 @@ class Accesses:
         self._lock = threading.RLock()
         self._is_finished = False
         self._visits: collections.Counter[tuple[int, int]] = collections.Counter()
+        self._calls: collections.Counter[int] = collections.Counter()  # By the id of a library's code.
         self._imports: list[tuple[str, bytecode.Line]] = []
         self._class_labels: dict[type, str] = {}
         self._holders: dict[int, str] = {}  # By the id of a pack's object: the label of the first variable with it.
@@ -142,15 +143,27 @@ class Accesses:
         module = self._program.modules.name(frame.f_globals)
         if not labels.is_outside_packs(module):
             return False
+        if labels.is_of_library(module):
+            return self._note_library_call(frame)
         names = set(code.co_names)
-        if labels.is_of_library(module):  # ComfyUI may have a pack's function in its place.
-            names.add(code.co_name)
         line = bytecode.Line(set(code.co_varnames[:1]), names, names)
         is_needed = self._note(frame, functools.partial(self._visit_frame, line=line))
         if code.co_name == model_caches.FUNCTION:  # Each condition has another size.
             self.cache_bytes = max(self.cache_bytes, model_caches.read_request(frame))
             return True
         return is_needed
+
+    def _note_library_call(self, frame: types.FrameType) -> bool:
+        """A function that an import calls often counts as the node's, because checking each call would be slow."""
+        code = frame.f_code
+        if threading.get_ident() in self._ignored:
+            return True
+        self._calls[id(code)] += 1
+        if self._calls[id(code)] < MAX_VISITS and not _belongs_to_node(frame):
+            return True
+        names = {*code.co_names, code.co_name}  # ComfyUI may have another function in its place.
+        line = bytecode.Line(set(code.co_varnames[:1]), names, names)
+        return self._run_visit(frame, functools.partial(self._visit_frame, line=line))
 
     def note_line(self, frame: types.FrameType) -> bool:
         line = self._program.find_line(frame.f_code, frame.f_lineno)
@@ -180,6 +193,9 @@ class Accesses:
         """Returns whether the next execution of a line may name other variables."""
         if threading.get_ident() in self._ignored or not _belongs_to_node(frame):
             return True
+        return self._run_visit(frame, visit)
+
+    def _run_visit(self, frame: types.FrameType, visit: Callable[[types.FrameType], None]) -> bool:
         with self._lock:
             if self._is_finished or self.obstacle:
                 return False

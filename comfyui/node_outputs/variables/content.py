@@ -97,7 +97,22 @@ class Content:
             self.tensor_entries = {digest for digest, each in described.items() if _has_only_tensors(each)}
             self.digest = self._digest("".join(sorted(self.entries)))
         else:
-            self.digest = self._digest(self._describe(value))
+            self.digest = self._digest(self._name_code(value) + self._describe(value))
+
+    def _name_code(self, value: Any) -> str:
+        """Names a function or a class of a library. ComfyUI's functions choose kernels, which may differ."""
+        function = value.__func__ if type(value) in (staticmethod, classmethod) else value
+        if type(function) is types.FunctionType:  # A worker wraps some functions, such as NumPy's seed.
+            function = provenance.remove_overrides(function)
+        if not issubclass(type(function), (types.FunctionType, types.BuiltinFunctionType, type)):
+            return ""
+        layers = [each for each in provenance.unwrap(function) if provenance.find_origin(each) != provenance.DISTORCH]
+        if any(provenance.find_origin(layer) in provenance.COMFYUI_ORIGINS for layer in layers):
+            return ""
+        return " ".join(
+            layer.__code__.co_name if type(layer) is types.FunctionType else str(getattr(layer, "__name__", ""))
+            for layer in layers
+        )
 
     def _digest(self, text: str) -> str:
         """Returns "" for a value without content, such as None or a cache of models."""

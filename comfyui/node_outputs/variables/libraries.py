@@ -19,7 +19,7 @@ import types
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from ...comfy_internals.host import literals
+from ...comfy_internals.host import literals, provenance
 from . import content, labels
 
 CODE_TYPES = (types.FunctionType, types.BuiltinFunctionType, staticmethod, classmethod, type)
@@ -41,7 +41,7 @@ def is_reported(value: Any, modules: labels.Modules) -> bool:
 def is_state(owner: Any, name: str, modules: labels.Modules) -> bool:
     """Returns whether a library's variable must be equal in both processes. owner is a labels.Namespace or a class."""
     value = labels.read(owner, name)
-    if callable(value) or issubclass(type(value), CODE_TYPES) or modules.is_pack_object(value):
+    if modules.is_pack_object(value) or modules.is_pack_file(provenance.find_file(value)):
         return True
     prefix = ""
     if issubclass(type(owner), type):
@@ -49,7 +49,8 @@ def is_state(owner: Any, name: str, modules: labels.Modules) -> bool:
         prefix = f"{cls.__qualname__}."
         owner = sys.modules.get(cls.__module__)
     source = _read_source(str(labels.read(owner, "__file__")))
-    return name not in source.managed and (prefix + name in source.literal or modules.is_assigned_by_pack(name))
+    is_fixed = callable(value) or issubclass(type(value), CODE_TYPES) or prefix + name in source.literal
+    return name not in source.managed and (is_fixed or modules.is_assigned_by_pack(name))
 
 
 def _is_plain(value: Any) -> bool:

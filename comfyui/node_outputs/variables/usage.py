@@ -14,7 +14,7 @@ import numpy as np
 import torch
 
 from ...comfy_internals.host import values
-from . import content, environment, labels, libraries, loaded_models, model_caches
+from . import content, environment, flags, labels, libraries, loaded_models, model_caches
 from .assignments import Assignments
 from .model_ages import ModelAges
 
@@ -184,6 +184,8 @@ class OwnVariables:
             return usage["read"][label] == str(torch.initial_seed())
         if label.startswith(environment.PREFIX):  # Another PC must not learn whether it has guessed a value.
             return is_guest or environment.is_unchanged(label, usage["read"][label])
+        if label.startswith(flags.PREFIX):
+            return usage["read"][label] == flags.read(label)
         if label == model_caches.LABEL:
             return model_caches.has_ram(int(usage["read"][label]))
         owner = self._modules.find_owner(label, instance)

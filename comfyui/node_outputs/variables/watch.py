@@ -8,14 +8,13 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import os
-import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from ...comfy_internals.host import provenance
 from ...comfy_internals.host.file_stamps import Stamps
-from . import content, environment, labels, loaded_models, model_caches, tracing, usage
+from . import content, environment, flags, labels, loaded_models, model_caches, tracing, usage
 from .accesses import Accesses, Program, Variable, explain_failure
 from .loaded_models import LoadedModels
 
@@ -47,11 +46,14 @@ class VariableWatch:
         is_guest: bool,
         find_changed_file: Callable[[Stamps], str],
         comfyuis_environment: Mapping[str, str] | None = None,
+        comfyuis_flags: Mapping[str, Any] | None = None,
     ) -> None:
         """packs has the paths of the node packs. The threads that run now belong to no node.
 
         comfyuis_environment is from the start of this child. It is None in a guest, whose PC has its own.
+        comfyuis_flags are those that this worker has got at its start.
         """
+        self._flags = flags.describe(comfyuis_flags or {})
         self._environment = comfyuis_environment
         self._program = Program(labels.Modules(packs), has_paths=not is_guest)
         self._is_guest = is_guest
@@ -111,6 +113,7 @@ class VariableWatch:
     ) -> None:
         observation.has_drawn = accesses.has_drawn
         observation.obstacle = observation.obstacle or accesses.obstacle
+        observation.usage["read"].update(self._flags)
         if accesses.seed:
             observation.usage["read"][usage.SEED] = accesses.seed
         if accesses.cache_bytes:
@@ -178,7 +181,7 @@ class VariableWatch:
             if name in self._growing and variable.is_keyed and after.entries is not None:
                 used["caches"][label] = sorted(after.entries)
                 used["filled"].append(label)
-            elif name not in self._keys and not _holds_flags(variable):
+            elif name not in self._keys and variable.value is not flags.find_arguments():
                 used["read"][label] = after.digest
             used["altered"] += [label] if label in self._altered and after.digest else []
             return True
@@ -212,11 +215,6 @@ def _report_outdated(used: usage.Usage, label: str) -> None:
     used["filled"] = [each for each in used["filled"] if each != label]
     used["read"][label] = usage.OUTDATED
     used["altered"].append(label)
-
-
-def _holds_flags(variable: Variable) -> bool:
-    """Returns whether a pack has imported ComfyUI's flags. A worker has those that affect results, and its own rest."""
-    return variable.value is sys.modules["comfy.cli_args"].args
 
 
 def _is_initialised(variable: Variable, after: content.Content) -> bool:

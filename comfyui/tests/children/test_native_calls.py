@@ -10,7 +10,6 @@ import types
 import unittest
 from unittest import mock
 
-from comfyui.node_outputs.must_stay import MustStay
 from comfyui.workers.child import native_calls
 
 NAME_COUNT = 300
@@ -29,14 +28,12 @@ class Inspection(unittest.TestCase):
 
 
 class WithProfiler(unittest.TestCase):
-    def test_no_node_runs_while_a_thread_has_lost_its_hook(self):
-        calls = native_calls.NativeCalls(mock.Mock(**{"note_status.side_effect": PermissionError}))
+    def test_a_thread_keeps_its_hook_after_a_denial(self):
+        listener = mock.Mock(**{"note_status.side_effect": PermissionError})
+        calls = native_calls.NativeCalls(listener)
         calls._monitoring = None
         with concurrent.futures.ThreadPoolExecutor(1) as pool:
-            with calls.watching():
-                error = pool.submit(lambda path: os.stat(path), os.curdir).exception()
-            self.assertIsInstance(error, PermissionError)
-            with self.assertRaisesRegex(MustStay, "cannot be observed"), calls.watching():
-                pass
-        with calls.watching():
-            pass
+            for name in (os.curdir, os.pardir):
+                with calls.watching():
+                    pool.submit(lambda path: os.stat(path), name).result()
+                self.assertEqual(listener.note_status.call_args.args[1], os.path.abspath(name))

@@ -6,6 +6,7 @@
 import collections
 import concurrent.futures
 import dataclasses
+import functools
 import importlib.util
 import itertools
 import os
@@ -21,11 +22,12 @@ from unittest import mock
 import comfy.cli_args
 import comfy.model_management
 import nodes
+import numpy
 import torch
 
 from comfyui.comfy_internals.host import file_stamps
 from comfyui.executor import partner_link
-from comfyui.node_outputs.variables import labels, model_ages, model_caches, tracing, usage
+from comfyui.node_outputs.variables import accesses, labels, model_ages, model_caches, tracing, usage
 from comfyui.node_outputs.variables.watch import VariableWatch
 from comfyui.workers.protocol import payload
 
@@ -50,9 +52,12 @@ def set_backend(name):
 class Filter:
     radius = 1
     def __call__(self): return self.radius
+def blur(): pass
+def erode(): pass
 def sharpen():
     global _is_ready, _calls
     _is_ready = True
+    blur()
     _calls += 1
     PLUGINS[_calls] = "png"
     return MODE, OPTIONS["gain"], CACHE_PATH, _backend, _is_ready, Filter()(), THREADS, os.getenv("STYLE")
@@ -286,6 +291,7 @@ class Variables(unittest.TestCase):
 
     def test_a_librarys_setting_or_function_that_a_pack_has_changed_must_be_equal(self):
         changes = {
+            "blur": "imaging.blur = imaging.erode",
             "MODE": "imaging.MODE = 'exact'",
             "OPTIONS": "imaging.OPTIONS['gain'] = 2",
             "THREADS": "configure(other)",
@@ -350,6 +356,37 @@ class Variables(unittest.TestCase):
         self.enterContext(mock.patch.dict(vars(comfy.cli_args.args)))
         self.own.args = types.SimpleNamespace(**{**vars(comfy.cli_args.args), "port": 8188})
         self.assertEqual([self.serve(""), self.serve("another")], ["", "changed my_code.args"])
+
+    def test_a_flag_that_has_changed_since_the_workers_start_differs(self):
+        self.load("def run(self, text): pass")
+        own = vars(comfy.cli_args.args)
+        self.enterContext(mock.patch.dict(own, fp32_vae=False, fast=[]))
+        self.watch = VariableWatch([str(self.folder)], False, file_stamps.find_changed, {}, dict(own))
+        self.assertEqual(self.serve(), "")
+        for name, value in (("fp32_vae", True), ("fast", {"cublas_ops"})):
+            with mock.patch.dict(own, {name: value}):
+                self.assertEqual(self.serve(), f"other comfy.cli_args.args.{name}")
+
+    def test_a_packs_choice_among_a_librarys_functions_counts(self):
+        self.load("activate = torch.sin\ndef run(self, text): return activate")
+        self.assertEqual(self.serve(), "")
+        self.own.activate = torch.cos
+        self.assertEqual(self.serve(), "other my_code.activate")
+
+    def test_a_workers_own_wrapper_of_a_librarys_function_is_no_difference(self):
+        self.load("import numpy\ndef run(self, text): numpy.random.seed")
+        wrapper = functools.wraps(numpy.random.seed)(lambda: None)
+        with mock.patch.object(numpy.random, "seed", wrapper), self.watch.watching(self.childs_node, []) as observation:
+            self.childs_node.run("")
+        self.assertIn(f"{labels.LIBRARY}numpy.random:seed", observation.usage["read"])
+        self.assertEqual(self.variables.find_difference(observation.usage, self.own_node, False), "")
+
+    def test_an_import_that_calls_a_library_often_causes_few_searches_of_the_stack(self):
+        self.load_with_library("text()")
+        importer = compile("for _ in range(1000): blur()", "<frozen importlib._bootstrap>", "exec")
+        with mock.patch.object(accesses, "_belongs_to_node", wraps=accesses._belongs_to_node) as search:
+            self.assertEqual(self.serve(lambda: exec(importer, {"blur": self.child.imaging.blur})), "")
+        self.assertLess(search.call_count, 20)
 
     def test_the_fields_of_a_librarys_dataclass_count(self):
         self.load("OPTIONS = None\ndef run(self, text): return OPTIONS")

@@ -65,5 +65,6 @@ def apply_hello(setup: dict[str, Any], hello: Mapping[str, Any], precision_flags
     is_other_kind = setup["gpu"] is not None and setup["gpu"]["kind"] != hello["kind"]
     replaced = (name for name in precision_flags if not (is_other_kind and name in KERNEL_FLAGS))
     setup["flags"].update({name: name in hello["flags"] for name in replaced})
+    setup["senders_flags"] = {name: name in hello["flags"] for name in precision_flags}
     setup["comfyuis_kind"] = hello["kind"]
     setup["fast"] = hello["fast"]

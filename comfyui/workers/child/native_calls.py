@@ -99,13 +99,10 @@ class NativeCalls:
         self._seen: set[tuple[str, str]] = set()  # The functions and paths that the running node has used.
         self._repeats: collections.Counter[tuple[int, int]] = collections.Counter()  # By code id and offset.
         self._named: dict[tuple[types.CodeType, str], _Named] = {}  # By a function and its event "call" or "return".
-        self._unhooked: list[threading.Thread] = []  # Python removes a thread's profiler after an error in it.
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
-        """Surrounds one node. It raises MustStay."""
-        if any(thread.is_alive() for thread in self._unhooked):
-            raise MustStay("cannot be observed, because a pack's thread has continued after a denied call")
+        """Surrounds one node."""
         self._seen = set()
         self._repeats = collections.Counter()
         previous = sys.getprofile()
@@ -159,13 +156,10 @@ class NativeCalls:
         self._thread.joined = id(sys._getframe(1).f_back), path
 
     def _on_thread_event(self, frame: types.FrameType, event: str, value: Any) -> None:
-        """A thread keeps this hook after the node that has started it."""
-        try:
-            if self._is_watching:
+        """A thread keeps this hook after its node, unless it raises an error. So a denial only voids the job here."""
+        if self._is_watching:
+            with contextlib.suppress(OSError, MustStay):
                 self._on_profile_event(frame, event, value)
-        except Exception:
-            self._unhooked.append(threading.current_thread())
-            raise
 
     def _on_profile_event(self, frame: types.FrameType, event: str, value: Any) -> None:
         if event == "c_call":

@@ -126,9 +126,8 @@ class Worker:
         is_supplied = self._gate.is_supplied if self._gate else None
         watch = NodeWatch(packs, [setup["scratch"], setup["kernel_cache"]], is_supplied, used_files)
         environment = None if self._gate else setup["environment"]
-        variables = VariableWatch(
-            setup["packs"].values(), self._gate is not None, file_stamps.find_changed, environment
-        )
+        flags = cast("messages.GuestSetup", setup)["senders_flags"] if self._gate else setup["flags"]
+        variables = VariableWatch(packs, self._gate is not None, file_stamps.find_changed, environment, flags)
         self._recorder = OutputRecorder(tracer, watch, variables, direct, self.report, defer, self._exchange_rows)
         self._active_recorder: OutputRecorder | None = None  # It is set if the job's nodes are observed.
         self._wrap_nodes()

@@ -54,6 +54,7 @@ class GuestSetup(Setup):
     owners_folders: list[str]  # For the owner's input, output and user files.
     owners_models: dict[str, list[str]]  # The owner's model folders, by kind.
     allows_all_nodes: bool  # Its owner allows the nodes of all installed packs.
+    senders_flags: dict[str, bool]  # The precision flags of its Hello, including those that this PC cannot take.
 
 
 class Input(TypedDict):
