@@ -65,6 +65,13 @@ class Worker:
         self.assertFalse(self.send("RefreshedSampler"))
         self.assertTrue(self.send("RefreshedSampler"), self.read_log())
 
+    def test_a_worker_restarts_after_a_change_of_a_flag(self):
+        self.assertTrue(self.send("KSampler"), self.read_log())
+        for is_on in (True, False):
+            self.configure(flags={"fp8_e5m2_text_enc": is_on})
+            self.assertEqual([self.send("KSampler") for _ in range(2)], [False, True], self.read_log())
+        self.assert_log_has("comfy.cli_args.args.fp8_e5m2_text_enc")
+
     def test_a_later_prompt_reads_the_tensor_that_an_adopted_node_has_stored(self):
         prompt = make_prompt(sampler=make_sampler("StoringSampler"))
         self.assertTrue(self.compare(prompt, distorch_run_on=self.rig.helper), self.read_log())

@@ -8,6 +8,7 @@ import pathlib
 import random
 import threading
 
+import comfy.cli_args
 import comfy.local_flux
 import comfy.utils
 import nodes
@@ -34,6 +35,7 @@ async def configure(request):
     fields = await request.json()
     SETTINGS.update({name: fields[name] for name in SETTINGS.keys() & fields})
     comfy.local_flux.AXES = tuple(fields.get("axes", comfy.local_flux.AXES))
+    vars(comfy.cli_args.args).update(fields.get("flags", {}))
     if "seed" in fields:
         random.seed(fields["seed"])
         torch.manual_seed(fields["seed"])
