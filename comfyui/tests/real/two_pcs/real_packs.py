@@ -25,18 +25,19 @@ PACKS_MODELS = "custom_nodes/ComfyUI-Frame-Interpolation/ckpts"
 WORKFLOWS = (plain, real_packs.fp8_with_lora, *real_packs.WORKFLOWS)
 # These nodes stay in ComfyUI, because they read their pack's settings. A guest reads no such file of its own PC.
 OWN_FILES = {real_packs.face_detailer: "impact-pack.ini"}
-MAX_WINE_ERROR = 0.02  # Relative L2. The CPU computes in float32 where the simulated GPU has 16 bits.
+MAX_WINE_ERROR = 0.01  # Relative L2. Some workflows round to 8 bits, which amplifies the difference between builds.
 
 
 class GuestWithPacks(unittest.TestCase):
     options: argparse.Namespace  # It has comfyui, distorch, packs, folder and only.
     HOME = Home
+    GPU = "rtx3060"
 
     @classmethod
     def setUpClass(cls) -> None:
         options = cls.options
         both, only_den = ([options.packs / name for name in names] for names in (real_packs.PACKS, SENDERS_PACKS))
-        home = cls.home = cls.HOME(options, cls.__name__, [options.comfyui] * 2, ["rtx3060"] * 2, both, only_den)
+        home = cls.home = cls.HOME(options, cls.__name__, [options.comfyui] * 2, [cls.GPU] * 2, both, only_den)
         cls.addClassCleanup(home.stop)
         home.den.write_models()
         shutil.copytree(home.den.models, home.attic.models, dirs_exist_ok=True)
@@ -44,11 +45,15 @@ class GuestWithPacks(unittest.TestCase):
         chosen = (build for build in WORKFLOWS if any(part in name_test(build) for part in options.only))
         cls.alone = {build: cls.compute(build, "alone") for build in chosen}
         home.start_agents()
-        home.wait("attic is ready", lambda: home.read_status()["readiness"]["state"] == "ready")
+        cls.wait_for_guest()
+
+    @classmethod
+    def wait_for_guest(cls) -> None:
+        cls.home.wait("attic is ready", lambda: cls.home.read_status()["readiness"]["state"] == "ready")
 
     @classmethod
     def compute(cls, build: Build, tag: str, **extra_data: Any) -> tuple[Result, int]:
-        """Returns a result with newly loaded models, and the number of matrix products on den's GPU."""
+        """Returns a result with newly loaded models, and the count of den's meter."""
         den = cls.home.den
         before = den.comfy.get("/meter")["products"]
         (result,) = den.run_queue(build, [1], f"{tag} {build.__name__}", **extra_data)
@@ -73,8 +78,7 @@ class MixedHome(Home):
     """Its attic runs under Wine, and computes on the CPU."""
 
     def _make_attic(self, _stack: Any, _checkout: Any, folder: pathlib.Path, _gpu: str, packs: Sequence[Any]) -> WinePC:
-        fixtures = (path for path in (*PACKS.glob("*.py"), SERVED_PACKS / "small_models.py") if path.stem != "meter")
-        return WinePC(folder, [*packs, *fixtures])
+        return WinePC(folder, [*packs, *PACKS.glob("*.py"), SERVED_PACKS / "small_models.py"])
 
     def start_attic(self) -> None:
         self.attic.start_agent(self.cluster, self.attic.models, all_nodes=True)
@@ -84,6 +88,11 @@ class WineGuestWithPacks(GuestWithPacks):
     """Wine has no Landlock, so only the observation of native calls protects the results."""
 
     HOME = MixedHome
+    GPU = ""  # A guest on a CPU serves only a ComfyUI without a GPU.
+
+    @classmethod
+    def wait_for_guest(cls) -> None:
+        cls.home.den.run(plain, distorch_run_on="attic")
 
     def assert_same_image(self, served: Any, alone: Any) -> None:
         error = numpy.linalg.norm(served - alone) / numpy.linalg.norm(alone)

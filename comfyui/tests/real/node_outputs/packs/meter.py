@@ -3,11 +3,14 @@
 
 """Counts the matrix products on this process's simulated GPU, and writes the model files.
 
+Without that GPU, it counts the calls of PyTorch's modules instead.
+
 While the file in the variable UNEQUAL_FILE exists, a child's products differ by rounding, as those of another model of
 GPU do. A guest gets no such variable, because it refuses a node that asks about a file of its own PC.
 """
 
 import gc
+import logging
 import os
 import sys
 from unittest import mock
@@ -23,8 +26,9 @@ from aiohttp import web
 from safetensors.torch import save_file
 
 UNEQUAL_FILE = os.environ.get("UNEQUAL_FILE")
+MONITORING_TOOL = 5  # distorch uses the lower ids.
 
-kernels = sys.modules["simulated_device_kernels"]
+kernels = sys.modules.get("simulated_device_kernels") or logging.getLogger("meter")
 kernels.product_count = 0  # In a variable of this pack, it would be state that each node changes.
 
 
@@ -34,7 +38,16 @@ def count(product):
         product.mul_(1 + torch.finfo(product.dtype).eps)
 
 
-kernels.product_hooks.append(count)
+def count_call(*_):
+    kernels.product_count += 1
+
+
+if hasattr(kernels, "product_hooks"):
+    kernels.product_hooks.append(count)
+else:  # A hook or a wrapper would count as replaced code.
+    sys.monitoring.use_tool_id(MONITORING_TOOL, "meter")
+    sys.monitoring.register_callback(MONITORING_TOOL, sys.monitoring.events.PY_START, count_call)
+    sys.monitoring.set_local_events(MONITORING_TOOL, torch.nn.Module.__call__.__code__, sys.monitoring.events.PY_START)
 
 
 @server.PromptServer.instance.routes.get("/meter")
