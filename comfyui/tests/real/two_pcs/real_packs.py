@@ -4,14 +4,18 @@
 """The workflows of third-party node packs, which another PC's guest computes."""
 
 import argparse
+import pathlib
 import shutil
 import unittest
+from collections.abc import Sequence
 from typing import Any
 
 import numpy
 from node_outputs import real_packs
 from node_outputs.checks import plain
-from node_outputs.pc import MAX_LOCAL_SHARE
+from node_outputs.pc import MAX_LOCAL_SHARE, PACKS
+from served.household import PACKS as SERVED_PACKS
+from served.wine_guest import WinePC
 
 from .home import Build, Home, Result
 
@@ -21,16 +25,19 @@ PACKS_MODELS = "custom_nodes/ComfyUI-Frame-Interpolation/ckpts"
 WORKFLOWS = (plain, real_packs.fp8_with_lora, *real_packs.WORKFLOWS)
 # These nodes stay in ComfyUI, because they read their pack's settings. A guest reads no such file of its own PC.
 OWN_FILES = {real_packs.face_detailer: "impact-pack.ini"}
+MAX_WINE_ERROR = 0.01  # Relative L2. Some workflows round to 8 bits, which amplifies the difference between builds.
 
 
 class GuestWithPacks(unittest.TestCase):
     options: argparse.Namespace  # It has comfyui, distorch, packs, folder and only.
+    HOME = Home
+    GPU = "rtx3060"
 
     @classmethod
     def setUpClass(cls) -> None:
         options = cls.options
         both, only_den = ([options.packs / name for name in names] for names in (real_packs.PACKS, SENDERS_PACKS))
-        home = cls.home = Home(options, cls.__name__, [options.comfyui] * 2, ["rtx3060"] * 2, both, only_den)
+        home = cls.home = cls.HOME(options, cls.__name__, [options.comfyui] * 2, [cls.GPU] * 2, both, only_den)
         cls.addClassCleanup(home.stop)
         home.den.write_models()
         shutil.copytree(home.den.models, home.attic.models, dirs_exist_ok=True)
@@ -38,11 +45,15 @@ class GuestWithPacks(unittest.TestCase):
         chosen = (build for build in WORKFLOWS if any(part in name_test(build) for part in options.only))
         cls.alone = {build: cls.compute(build, "alone") for build in chosen}
         home.start_agents()
-        home.wait("attic is ready", lambda: home.read_status()["readiness"]["state"] == "ready")
+        cls.wait_for_guest()
+
+    @classmethod
+    def wait_for_guest(cls) -> None:
+        cls.home.wait("attic is ready", lambda: cls.home.read_status()["readiness"]["state"] == "ready")
 
     @classmethod
     def compute(cls, build: Build, tag: str, **extra_data: Any) -> tuple[Result, int]:
-        """Returns a result with newly loaded models, and the number of matrix products on den's GPU."""
+        """Returns a result with newly loaded models, and the count of den's meter."""
         den = cls.home.den
         before = den.comfy.get("/meter")["products"]
         (result,) = den.run_queue(build, [1], f"{tag} {build.__name__}", **extra_data)
@@ -52,12 +63,41 @@ class GuestWithPacks(unittest.TestCase):
         alone, products = self.alone[build]
         served, served_products = self.compute(build, "served", distorch_run_on="attic")
         self.assertEqual((alone.error, served.error), ("", ""))
-        numpy.testing.assert_array_equal(served.values, alone.values)
+        self.assert_same_image(served.values, alone.values)
         note = self.home.read_status()["note"]
         if build in OWN_FILES:
             self.assertIn(OWN_FILES[build], note)
         else:
             self.assertLess(served_products, MAX_LOCAL_SHARE * products, note)
+
+    def assert_same_image(self, served: Any, alone: Any) -> None:
+        numpy.testing.assert_array_equal(served, alone)
+
+
+class MixedHome(Home):
+    """Its attic runs under Wine, and computes on the CPU."""
+
+    def _make_attic(self, _stack: Any, _checkout: Any, folder: pathlib.Path, _gpu: str, packs: Sequence[Any]) -> WinePC:
+        return WinePC(folder, [*packs, *PACKS.glob("*.py"), SERVED_PACKS / "small_models.py"])
+
+    def start_attic(self) -> None:
+        self.attic.start_agent(self.cluster, self.attic.models, all_nodes=True)
+
+
+class WineGuestWithPacks(GuestWithPacks):
+    """Wine has no Landlock, so only the observation of native calls protects the results."""
+
+    HOME = MixedHome
+    GPU = ""  # A guest on a CPU serves only a ComfyUI without a GPU.
+
+    @classmethod
+    def wait_for_guest(cls) -> None:
+        cls.home.den.run(plain, distorch_run_on="attic")
+
+    def assert_same_image(self, served: Any, alone: Any) -> None:
+        error = numpy.linalg.norm(served - alone) / numpy.linalg.norm(alone)
+        print(f"within {error:.1e}", end=" ")
+        self.assertLess(error, MAX_WINE_ERROR)
 
 
 def name_test(build: Build) -> str:
