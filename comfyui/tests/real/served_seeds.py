@@ -19,6 +19,7 @@ With --suite node-outputs, it compares sequences of edited prompts on a second G
 --suite pickle-packs has a guest load the pickle of Frame-Interpolation, from the folder --packs, from its own PC.
 --suite versions has a PC with the release in --other-comfyui prove itself, and then serve.
 --suite wine-guest needs Wine, so `make test-windows WINDOWS_TESTS=guest` runs it.
+--suite wine-packs is guest-packs with a guest under Wine. `make test-windows WINDOWS_TESTS=packs PACKS=DIR` runs it.
 """
 
 import argparse
@@ -38,7 +39,7 @@ from served.guests import GuestPrompts
 from served.wine_guest import WineGuest
 from two_pcs.laptop import LaptopWithGuest, LaptopWithPacks
 from two_pcs.own_models import OwnModels
-from two_pcs.real_packs import GuestWithPacks
+from two_pcs.real_packs import GuestWithPacks, WineGuestWithPacks
 from two_pcs.versions import OtherRelease
 
 SUITES = {
@@ -55,6 +56,7 @@ SUITES = {
     "pickle-packs": OwnModels,
     "versions": OtherRelease,
     "wine-guest": WineGuest,
+    "wine-packs": WineGuestWithPacks,
 }
 
 
@@ -73,7 +75,7 @@ def main():
     case = SharedStepsWithPacks if case is SharedSteps and options.packs else case
     case.options = options
     options.only = options.only or ["test_seeds" if hasattr(case, "test_seeds") else "test"]
-    needs_packs = case in (RealPacks, GuestWithPacks, LaptopWithPacks, OwnModels, SharedStepsWithPacks)
+    needs_packs = options.suite.endswith("-packs") or case is SharedStepsWithPacks
     if needs_packs and not options.packs:
         parser.error(f"the suite {options.suite} needs --packs")
     if options.packs and not needs_packs:
