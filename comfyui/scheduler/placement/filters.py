@@ -200,10 +200,14 @@ def check_new_partner(state: State, plan: Plan, gpu: str, option: Option) -> Cla
 
 def explain_no_partner(state: State, plan: Plan) -> str:
     """Returns a clause on the node that keeps all other GPUs from sharing a plan's steps, or ""."""
-    rejections = {gpu: check_partner(state, plan, gpu) for gpu in state.household.others}
-    of_nodes = ((gpu, each) for gpu, each in rejections.items() if each and each.reason is Reason.REFUSED)
-    clauses = (Reason.NO_PARTNER(gpu=gpu, cause=cause) for gpu, cause in of_nodes)
-    return "" if None in rejections.values() else next(clauses, "")
+    clauses = []
+    for gpu in state.household.others:
+        if check_partner(state, plan, gpu) is None:
+            return ""
+        causes = [check_sampler(state, plan, gpu, node) for node in plan.loaders]
+        if causes and all(causes):
+            clauses.append(Reason.NO_PARTNER(gpu=gpu, cause=causes[0]))
+    return next(iter(clauses), "")
 
 
 def check_owner(state: State, plan: Plan, gpu: str) -> Clause | None:

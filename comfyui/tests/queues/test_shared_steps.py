@@ -364,6 +364,7 @@ class Tokens(SharedRig):
         self.comfyui.wait_until("the check names the image", lambda: sentence in read_check()["lines"])
         self.addCleanup(self.comfyui.request, "/distorch/check-status", {"pc": self.rig.helper, "action": "again"})
         self.assert_stays(make_own_prompt(), "a divided step has differed from the whole one")
+        self.comfyui.request("/probe/spoil-divided-forwards", {"factor": 1})  # The next workflow is checked too.
         self.comfyui.request("/distorch/retry", {})
         self.assertEqual(self.list_gpus(self.comfyui.run(make_large_prompt())), self.both, self.comfyui.read_log())
 

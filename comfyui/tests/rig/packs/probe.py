@@ -336,12 +336,14 @@ def install(routes):
         override(load("scheduler.placement.partners"), "_is_worth_waiting", is_worth_waiting)
         return web.json_response({})
 
+    member = load("shared_forward.member").Member
+    run_forward = member._run_forward
+
     @routes.post("/probe/spoil-divided-forwards")
     async def spoil_divided_forwards(request):
-        """The block check cannot see that fault. No forward fits the reference's usual limit."""
-        member = load("shared_forward.member").Member
-        run_forward = member._run_forward
-        override(member, "_run_forward", lambda *args, **kwargs: 1.5 * run_forward(*args, **kwargs))
+        """The block check cannot see that fault. No forward fits the reference's usual limit. A factor of 1 ends it."""
+        factor = (await request.json()).get("factor", 1.5)
+        override(member, "_run_forward", lambda *args, **kwargs: factor * run_forward(*args, **kwargs))
         override(load("executor.reference"), "MAX_SPOT_CHECK_BYTES", 1 << 10)
         return web.json_response({})
 
