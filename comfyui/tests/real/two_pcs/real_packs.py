@@ -4,11 +4,13 @@
 """The workflows of third-party node packs, which another PC's guest computes."""
 
 import argparse
+import os
 import pathlib
 import shutil
 import unittest
 from collections.abc import Sequence
 from typing import Any
+from unittest import mock
 
 import numpy
 from node_outputs import real_packs
@@ -89,6 +91,12 @@ class WineGuestWithPacks(GuestWithPacks):
 
     HOME = MixedHome
     GPU = ""  # A guest on a CPU serves only a ComfyUI without a GPU.
+
+    @classmethod
+    def setUpClass(cls) -> None:
+        """den computes without fused multiply-add, as the build for Windows does. RIFE's cached grid must be equal."""
+        cls.enterClassContext(mock.patch.dict(os.environ, ATEN_CPU_CAPABILITY="default"))
+        super().setUpClass()
 
     @classmethod
     def wait_for_guest(cls) -> None:

@@ -99,7 +99,9 @@ def SeededText(width: INT, seed: INT):
 
 @node("WANVIDEOTEXTEMBEDS")
 def WrapperText():
-    rows = SeededText(4096, 1)[0][0][0][0].to(comfy.model_management.get_torch_device())
+    """Its values are exact, because two PCs without GPUs both run it, and may round normal draws differently."""
+    drawn = torch.randint(-128, 128, (7, 4096), generator=torch.Generator().manual_seed(1))
+    rows = (drawn / 64).to(comfy.model_management.get_torch_device())
     return ({"prompt_embeds": [rows], "negative_prompt_embeds": [-rows]},)
 
 
