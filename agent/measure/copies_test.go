@@ -5,6 +5,7 @@ package measure_test
 
 import (
 	"context"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -84,17 +85,14 @@ func TestSmallDevice(t *testing.T) {
 	}
 }
 
-// stalledSession delays its first wait by a second.
+// stalledSession calls stall before each wait.
 type stalledSession struct {
 	engine.Session
-	hasStalled bool
+	stall func()
 }
 
 func (s *stalledSession) Wait(ctx context.Context, e engine.Event) error {
-	if !s.hasStalled {
-		s.hasStalled = true
-		time.Sleep(time.Second)
-	}
+	s.stall()
 	return s.Session.Wait(ctx, e)
 }
 
@@ -111,7 +109,8 @@ func TestOneStalledCopyDoesNotDecideTheRate(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer s.Close()
-		if b, err := measure.Copies(t.Context(), &stalledSession{Session: s}); err != nil || b.HostToDevice < 0.9*rate {
+		stalled := &stalledSession{s, sync.OnceFunc(func() { time.Sleep(time.Second) })}
+		if b, err := measure.Copies(t.Context(), stalled); err != nil || b.HostToDevice < 0.9*rate {
 			t.Errorf("measured %.3g bytes/s with the error %v, want %.3g", b.HostToDevice, err, rate)
 		}
 	})
