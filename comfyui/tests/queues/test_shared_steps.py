@@ -240,12 +240,31 @@ class PacksNodes(SharedRig):
     def make_patched_prompt(self, habit="", model="lora"):
         return make_guided_prompt("patch", patch=node("RowPatch", model=[model, 0], habit=habit))
 
-    def test_a_patch_with_independent_rows_is_shared_after_its_trial(self):
+    def test_a_patch_with_independent_rows_is_shared_after_its_stored_trial(self):
         self.assert_runs_on(self.make_patched_prompt(), self.ALONE, "node patch (RowPatch) patches the model")
+        self.comfyui.request("/probe/share-steps", {"is_equal": False, "restarts_trials": True})
         self.assert_runs_on(self.make_patched_prompt(), self.both)
         longer = self.make_patched_prompt()
         longer["sampler"]["inputs"]["steps"] += 1
         self.assert_runs_on(longer, self.ALONE, "node patch (RowPatch) patches the model")
+
+    def test_a_variable_that_only_the_last_step_reads_is_compared_after_the_trial(self):
+        def make_offset_prompt(value):
+            prompt = {
+                **self.make_patched_prompt("offset"),
+                "set": node("SetOffset", samples=["latent", 0], value=value),
+            }
+            prompt["sampler"]["inputs"]["latent_image"] = ["set", 0]
+            return prompt
+
+        self.assert_runs_on(make_offset_prompt(0.0), self.ALONE)
+        self.assert_runs_on(make_offset_prompt(0.0), self.both)
+        self.assert_runs_on(make_offset_prompt(1.0), self.both, "OFFSET", warning="may not repeat")
+        self.comfyui.run(make_offset_prompt(0.0))
+
+    def test_a_sampler_without_steps_leaves_the_next_one_its_partner(self):
+        prompt = add_detailer(make_guided_prompt(sampler=make_sampler(steps=0)))
+        self.assert_runs_on(prompt, self.ALONE + self.both)
 
     def test_a_trial_that_has_missed_a_step_ends_in_the_next_run(self):
         self.comfyui.request("/probe/share-steps", {"is_equal": False, "joins_late": True})
@@ -345,15 +364,17 @@ class Tokens(SharedRig):
         self.comfyui.wait_until("the check names the image", lambda: sentence in read_check()["lines"])
         self.addCleanup(self.comfyui.request, "/distorch/check-status", {"pc": self.rig.helper, "action": "again"})
         self.assert_stays(make_own_prompt(), "a divided step has differed from the whole one")
+        self.comfyui.request("/probe/spoil-divided-forwards", {"factor": 1})  # The next workflow is checked too.
         self.comfyui.request("/distorch/retry", {})
         self.assertEqual(self.list_gpus(self.comfyui.run(make_large_prompt())), self.both, self.comfyui.read_log())
 
-    def time_steps(self, whole_seconds, seconds):
-        self.comfyui.request("/probe/time-divided-steps", {"whole_seconds": whole_seconds, "seconds": seconds})
+    def time_steps(self, whole_seconds, seconds, **fields):
+        fields.update(whole_seconds=whole_seconds, seconds=seconds)
+        self.comfyui.request("/probe/time-divided-steps", fields)
 
-    def count_divided_steps(self, seconds):
+    def count_divided_steps(self, seconds, **fields):
         """seconds has the time of each step if it is divided. A whole one takes an hour."""
-        self.time_steps(3600, seconds)
+        self.time_steps(3600, seconds, **fields)
         prompt = make_large_prompt(sampler=make_sampler(steps=len(seconds)))
         start = len(self.comfyui.read_events())
         result = self.comfyui.run(prompt)
@@ -366,6 +387,9 @@ class Tokens(SharedRig):
     def test_first_steps_that_are_no_faster_than_whole_ones_leave_the_rest_undivided(self):
         self.assertEqual(self.count_divided_steps([3600] * 5), 3)
         self.assertIn("ComfyUI is faster than waiting", self.rig.read_status()["note"])
+
+    def test_a_slow_controlnet_does_not_end_the_division(self):
+        self.assertEqual(self.count_divided_steps([4000] * 5, undivided_seconds=2000), 5)
 
     def test_a_game_ends_the_division_but_loading_and_one_slow_step_do_not(self):
         self.assertEqual(self.count_divided_steps([9000, 5000, 2000, 5000, 5000, 5000]), 5)

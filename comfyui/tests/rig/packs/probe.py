@@ -283,13 +283,14 @@ def install(routes):
 
         With joins_late, that GPU joins at the second step. runtime replaces ComfyUI's own description of its runtime.
         With divides_tokens, min_speedup is that which the block check needs. wait_limits are those of a trial.
+        With restarts_trials, ComfyUI knows only the trials that it has stored.
         """
         fields = await request.json()
         is_equal = fields["is_equal"]
 
-        def join_late(self):
+        def join_late(self, *args):
             self.attempts = getattr(self, "attempts", 0) + 1
-            return self.attempts > 1 and join(self)
+            return self.attempts > 1 and join(self, *args)
 
         def share_always(state, *_):
             if not state.household.usable:
@@ -305,6 +306,8 @@ def install(routes):
         override(waiting, "_should_await_greeting", lambda *_: True)
         override(link, "join", join_late if fields.get("joins_late") else join)
         override(load("shared_forward.block_check"), "MIN_SPEEDUP", fields.get("min_speedup", 0))
+        if fields.get("restarts_trials"):
+            load("shared_forward.state").row_proofs = load("shared_forward.row_proofs").RowProofs()
         override(load("executor.shared_node"), "MIN_PIXELS", fields.get("min_pixels", 64 * 64))
         override(load("executor.patched_rows"), "WAIT_LIMITS", fields.get("wait_limits", (math.inf, math.inf)))
         override(steps, "describe_runtime", lambda: fields.get("runtime", describe_runtime()))
@@ -323,6 +326,7 @@ def install(routes):
         def forecast(self, *args):
             forecast_whole_step(self, *args)
             self._whole_step_seconds = fields["whole_seconds"]
+            self._member.undivided_seconds = fields.get("undivided_seconds", 0.0)
             script.record("divided step")
             added.append(fields["seconds"].pop(0))
 
@@ -332,12 +336,14 @@ def install(routes):
         override(load("scheduler.placement.partners"), "_is_worth_waiting", is_worth_waiting)
         return web.json_response({})
 
+    member = load("shared_forward.member").Member
+    run_forward = member._run_forward
+
     @routes.post("/probe/spoil-divided-forwards")
     async def spoil_divided_forwards(request):
-        """The block check cannot see that fault. No forward fits the reference's usual limit."""
-        member = load("shared_forward.member").Member
-        run_forward = member._run_forward
-        override(member, "_run_forward", lambda *args, **kwargs: 1.5 * run_forward(*args, **kwargs))
+        """The block check cannot see that fault. No forward fits the reference's usual limit. A factor of 1 ends it."""
+        factor = (await request.json()).get("factor", 1.5)
+        override(member, "_run_forward", lambda *args, **kwargs: factor * run_forward(*args, **kwargs))
         override(load("executor.reference"), "MAX_SPOT_CHECK_BYTES", 1 << 10)
         return web.json_response({})
 
