@@ -528,7 +528,7 @@ class QueueAhead(SecondGPU):
     def test_j_node_raises(self):
         failing = [self.prompt(seed, f"p{next(NUMBERS)}-raises") for seed in range(3)]
         runs = self.queue_behind_held([*failing, *self.six()])
-        self.wait_for_results()
+        self.wait_for_note("(KSampler) failed: ValueError: the paced node raises")  # The workflow then has a backoff.
         self.assertTrue(self.journal("local", "child")[0].endswith("raises"))
         self.assert_like_comfyui([runs[0], *runs[4:]])
         for run in map(self.comfy.finish, runs[1:4]):
