@@ -75,7 +75,8 @@ class PatchedRows(SharedRows):
         return latent
 
     def _divide(self, step: Step, parts: tuple[Part, Part]) -> Outputs:
-        names = {_name_part(step, part): part for part in parts}
+        outline = _outline_step(step)
+        names = {graph.digest(repr([outline, part]))[:DIGEST_CHARACTERS]: part for part in parts}
         if not self._required:
             self._proof = state.row_proofs.use(graph.digest([self.patch.origin, self.patch.values, *names]))
             self._was_complete = self._proof.is_complete
@@ -163,17 +164,30 @@ class PatchedRows(SharedRows):
         state.row_proofs.refuse(self.patch.origin, clause)
 
 
-def _name_part(step: Step, part: Part) -> str:
-    """The shapes of the conditions decide whether ComfyUI gives a patch all rows in one batch."""
+def _outline_step(step: Step) -> list[Any]:
+    """Returns what a step has in common with all others for which its trial holds.
+
+    The shapes of the conditions decide whether ComfyUI gives a patch all rows in one batch. It also counts which inputs
+    are equal, because a patch that mixes equal rows changes nothing.
+    """
+    tensors: list[torch.Tensor] = []
+
+    def outline_tensor(tensor: torch.Tensor) -> Any:
+        tensors.append(tensor)
+        equal = (index for index, each in enumerate(tensors) if each is tensor or _are_equal(each, tensor))
+        return tuple(tensor.shape), next(equal)
 
     def outline(condition: dict[str, Any]) -> Any:
         inputs = {name: getattr(each, "cond", None) for name, each in condition["model_conds"].items()}
-        shapes = {name: tuple(each.shape) for name, each in inputs.items() if isinstance(each, torch.Tensor)}
-        return shapes, {name: value if type(value) in (float, tuple) else "" for name, value in condition.items()}
+        outlines = {name: outline_tensor(each) for name, each in inputs.items() if isinstance(each, torch.Tensor)}
+        return outlines, {name: value if type(value) in (float, tuple) else "" for name, value in condition.items()}
 
     conditions = [list(map(outline, listed or ())) for listed in step.conds]
-    described = repr([step.timestep.tolist(), tuple(step.x.shape), step.names, conditions, part])
-    return graph.digest(described)[:DIGEST_CHARACTERS]
+    return [step.timestep.tolist(), tuple(step.x.shape), step.names, conditions]
+
+
+def _are_equal(first: torch.Tensor, second: torch.Tensor) -> bool:
+    return first.shape == second.shape and first.equal(second.to(first))
 
 
 def _identify_modules(patcher: Any) -> Any:

@@ -22,7 +22,8 @@ from .models import Models, is_control, read_control
 SENT_ARGUMENTS = ("noise", "latent_image", "sigmas", "denoise_mask", "seed")
 KIND = "distorch object"  # A dictionary with this key stands for an object.
 PREVIOUS_CONTROL = "previous_controlnet"
-CACHED_HINTS = ("cond_hint", "extra_concat")  # A ControlNet computes these only if its node has not set them.
+# A pack's node may write into these, or set the last two, which a ControlNet otherwise computes from the first two.
+HINTS = ("cond_hint_original", "extra_concat_orig", "cond_hint", "extra_concat")
 
 
 class Sampling(TypedDict):
@@ -99,7 +100,7 @@ def _convert(value: Any, convert_leaf: Callable[[Any, Any], Any], name: Any = ""
 def _find_template(control: Any, models: Models) -> tuple[int, dict[str, Any]]:
     """Returns the received ControlNet that differs least from one of a sampling, and the attributes that differ."""
     members = read_control(control)
-    always_sent = {name: vars(control).get(name) for name in (PREVIOUS_CONTROL, *CACHED_HINTS)}
+    always_sent = {name: vars(control).get(name) for name in (PREVIOUS_CONTROL, *HINTS)}
     found = []
     for index, template in enumerate(models.controls):
         known = read_control(template)

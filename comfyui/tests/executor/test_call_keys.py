@@ -309,13 +309,15 @@ class Samplings(unittest.TestCase):
         self.assertIs(got["control"], negative["control"])
         self.assertIs(got["control"].control_model_wrapped, child.control.control_model_wrapped)
         self.assertTrue(got["control"].cond_hint_original.equal(cropped.cond_hint_original))
-        self.assertIs(got["control"].previous_controlnet.cond_hint_original, child.control.cond_hint_original)
+        self.assertTrue(got["control"].previous_controlnet.cond_hint_original.equal(own.control.cond_hint_original))
 
-    def test_a_child_gets_a_hint_that_its_node_has_prepared(self):
+    def test_a_child_gets_the_hints_that_a_node_has_prepared_or_written_into(self):
         own = Process()
         own.control.cond_hint = torch.full((2,), 3.0)
+        own.control.cond_hint_original.mul_(0.5)
         _, call = self.send(own, {"positive": [{"control": own.control}]})
-        self.assertEqual(call.args[0].original_conds["positive"][0]["control"].cond_hint.tolist(), [3, 3])
+        control = call.args[0].original_conds["positive"][0]["control"]
+        self.assertEqual((control.cond_hint.tolist(), control.cond_hint_original.max()), ([3, 3], 0.5))
 
     def test_any_other_object_is_named(self):
         for condition, name in (({"hooks": UnknownNode()}, "hooks"), ({"control": ControlNet()}, "a ControlNet")):

@@ -247,6 +247,15 @@ class PacksNodes(SharedRig):
         longer = self.make_patched_prompt()
         longer["sampler"]["inputs"]["steps"] += 1
         self.assert_runs_on(longer, self.ALONE, "node patch (RowPatch) patches the model")
+        self.comfyui.request("/probe/share-steps", {"is_equal": False, "pack_digest": "of an update"})
+        self.assert_runs_on(self.make_patched_prompt(), self.ALONE, "node patch (RowPatch) patches the model")
+
+    def test_a_trial_with_equal_texts_does_not_hold_for_different_ones(self):
+        for gpus in (self.ALONE, self.both):
+            prompt = self.make_patched_prompt("only mixes")
+            prompt["bad"] = prompt[prompt["sampler"]["inputs"]["positive"][0]]
+            self.assert_runs_on(prompt, gpus)
+        self.assert_runs_on(self.make_patched_prompt("only mixes"), self.ALONE, "gives another result")
 
     def test_a_variable_that_only_the_last_step_reads_is_compared_after_the_trial(self):
         def make_offset_prompt(value):

@@ -93,10 +93,10 @@ def list_lacking(own: messages.Sources, other: messages.Sources) -> dict[str, st
 
 @functools.cache
 def digest_code(packs: frozenset[str]) -> list[str]:
-    """Returns ComfyUI's version and the digests of some packs, by name. Updated code is equal only in this process."""
+    """Returns the digests of ComfyUI and of some packs, by name. Updated code is equal only in this process."""
     paths = sorted(path for path in catalog.list_packs() if catalog.name_pack(path) in packs)
-    digests = [f"{UPDATED} {START_TIME}" if each == UPDATED else each for each in map(digest_pack, paths)]
-    return [str(getattr(sys.modules.get("comfyui_version"), "__version__", "")), *digests]
+    digests = (read_comfyui().digest, *map(digest_pack, paths))
+    return [f"{UPDATED} {START_TIME}" if each == UPDATED else each for each in digests]
 
 
 def _name_pack(class_name: str) -> str:

@@ -275,7 +275,8 @@ def install(routes):
 
     steps = load("shared_forward.steps")
     link = load("executor.partner_link").PartnerLink
-    describe_runtime, join = steps.describe_runtime, link.join
+    sources = load("workers.planning.sources")
+    describe_runtime, join, digest_pack = steps.describe_runtime, link.join, sources.digest_pack
 
     @routes.post("/probe/share-steps")
     async def share_steps(request):
@@ -283,7 +284,7 @@ def install(routes):
 
         With joins_late, that GPU joins at the second step. runtime replaces ComfyUI's own description of its runtime.
         With divides_tokens, min_speedup is that which the block check needs. wait_limits are those of a trial.
-        With restarts_trials, ComfyUI knows only the trials that it has stored.
+        With restarts_trials, ComfyUI knows only the trials that it has stored. pack_digest is that of each pack.
         """
         fields = await request.json()
         is_equal = fields["is_equal"]
@@ -308,6 +309,8 @@ def install(routes):
         override(load("shared_forward.block_check"), "MIN_SPEEDUP", fields.get("min_speedup", 0))
         if fields.get("restarts_trials"):
             load("shared_forward.state").row_proofs = load("shared_forward.row_proofs").RowProofs()
+        override(sources, "digest_pack", lambda path: fields.get("pack_digest") or digest_pack(path))
+        sources.digest_code.cache_clear()
         override(load("executor.shared_node"), "MIN_PIXELS", fields.get("min_pixels", 64 * 64))
         override(load("executor.patched_rows"), "WAIT_LIMITS", fields.get("wait_limits", (math.inf, math.inf)))
         override(steps, "describe_runtime", lambda: fields.get("runtime", describe_runtime()))

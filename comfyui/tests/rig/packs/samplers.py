@@ -104,7 +104,7 @@ class RowPatch(nodes.Node):
             x, sigma, inputs = arguments
             output = apply(x, sigma, inputs)
             is_negative = torch.tensor(inputs["transformer_options"]["cond_or_uncond"]).view(-1, 1, 1, 1)
-            output = output + 0.1 * (1 - is_negative)
+            output = output + (0 if habit == "only mixes" else 0.1) * (1 - is_negative)
             if sigma[0] > inputs["transformer_options"]["sample_sigmas"][-2]:
                 return output
             if habit == "closure":
@@ -119,7 +119,7 @@ class RowPatch(nodes.Node):
                 layer.cache[len(layer.cache)] = output
             if habit == "assignment":
                 RowPatch.last_output = output
-            return output + is_negative * (output.mean(0) - output) if habit == "mixes" else output
+            return output + is_negative * (output.mean(0) - output) if habit.endswith("mixes") else output
 
         patched = model.clone()
         patched.model_options["model_function_wrapper"] = wrap
