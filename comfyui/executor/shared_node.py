@@ -106,7 +106,7 @@ class SharedNode:
         if _has_steps(call):
             self._count += 1
             with self._explaining():
-                offered = self._models and self._offer(call, self._models)
+                offered = self._offer(call, self._models) if self._models else None
         if offered is None:
             return record(call, Call.run)
         sampling, is_unchanged = offered

@@ -133,8 +133,11 @@ def _note_whole(state: State, running: Running, team: Team, whole: events.Whole)
     if running.whole_reason and whole.is_temporary:
         return
     running.whole_reason = whole.reason
-    wording = Reason.SOME_STEPS_WHOLE if running.helping_partners else Reason.PARTNER_LEFT
-    state.notes.report(wording(gpu=join_gpus(team.list_gpus()), cause=whole.reason))
+    gpus = join_gpus(team.list_gpus())
+    if running.helping_partners:
+        state.notes.report(Reason.SOME_STEPS_WHOLE(gpu=gpus, cause=whole.reason))
+    else:
+        state.notes.report(Reason.PARTNER_LEFT(gpu=gpus, cause=whole.reason))
 
 
 def count_unshared_prompt(state: State, running: Running) -> bool:
