@@ -97,6 +97,9 @@ class Checker:
     def note_division(self, item: Queued) -> None:
         self._divisions.note_prompt(item.id, _identify_division(item))
 
+    def take_wrong_dividers(self) -> set[str]:
+        return self._divisions.take_finders()
+
     def explain_wrong_division(self, item: Queued) -> str:
         return divisions.CLAUSE if divisions.has_failed(self._household.gpus, _identify_division(item)) else ""
 

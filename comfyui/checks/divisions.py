@@ -39,6 +39,7 @@ class Divisions:
 
     def __init__(self) -> None:
         self._by_prompt: LRU[str, str] = LRU(MAX_PROMPTS)  # The Workflow.division of each divided prompt.
+        self._finders: set[str] = set()  # See take_finders.
         self._lock = threading.Lock()
 
     def note_prompt(self, prompt_id: str, division: str) -> None:
@@ -49,9 +50,17 @@ class Divisions:
         outcome = Outcome(gpu.identity, model, division, "division", False, error, time.time())
         open_store().forget_passes(gpu.identity, model)  # The GPU may have become faulty since.
         open_store().record(outcome)
+        with self._lock:
+            self._finders.add(gpu.name)
         log.warning("distorch: %s See the distorch tab.", status.describe_outcome(outcome))
         for line in self.describe_images(gpu):  # A report keeps the warnings, and a file's name may quote a prompt.
             log.info("distorch: %s", line)
+
+    def take_finders(self) -> set[str]:
+        """Returns the GPUs whose checks have found a wrong division since the previous call."""
+        with self._lock:
+            finders, self._finders = self._finders, set()
+        return finders
 
     def describe_images(self, gpu: GPU) -> list[str]:
         """Returns a sentence that names the images of the wrong divisions that a GPU has found, if there are any."""

@@ -245,10 +245,11 @@ class Hooks:
             self._sources.record(followed.prompt, followed.sources, keys.get_data_key)
 
     def _evict_excluded(self, executor: Any) -> None:
-        """Evicts the outputs to which an excluded PC has contributed, because they may be wrong."""
+        """Evicts the outputs of an excluded PC, and of a team whose division has failed, because they may be wrong."""
         excluded_pcs = set(map(find_node, self.dispatcher.apply_exclusions().excluded))
         # A replica's name does not always tell its device.
-        if excluded := {gpu for gpu in self._helpers if find_node(gpu) in excluded_pcs}:
+        excluded = {gpu for gpu in self._helpers if find_node(gpu) in excluded_pcs}
+        if excluded := excluded | self.dispatcher.checks.take_wrong_dividers():
             log.info("distorch: the results of %s are evicted from ComfyUI's cache", ", ".join(sorted(excluded)))
             self._evict(executor, map(Helper, excluded))
             self._tracer.variables.assignments.undo(excluded)

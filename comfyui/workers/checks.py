@@ -45,6 +45,9 @@ class Checks(Protocol):
     def note_division(self, item: Queued) -> None:
         """Is called at a sampler's first divided step, so that a failed check can name that prompt's images."""
 
+    def take_wrong_dividers(self) -> set[str]:
+        """Returns a member of each team whose division has been found wrong since the previous call."""
+
     def explain_wrong_division(self, item: Queued) -> str:
         """Returns a clause if a spot check has found a prompt's division by tokens wrong, or ""."""
 

@@ -109,10 +109,7 @@ class Content:
         layers = [each for each in provenance.unwrap(function) if provenance.find_origin(each) != provenance.DISTORCH]
         if any(provenance.find_origin(layer) in provenance.COMFYUI_ORIGINS for layer in layers):
             return ""
-        return " ".join(
-            layer.__code__.co_name if type(layer) is types.FunctionType else str(getattr(layer, "__name__", ""))
-            for layer in layers
-        )
+        return " ".join(map(_name_layer, layers))
 
     def _digest(self, text: str) -> str:
         """Returns "" for a value without content, such as None or a cache of models."""
@@ -226,6 +223,13 @@ class Content:
         bases = (base for base in kind.__mro__ if base.__module__ not in CONTAINER_MODULES)
         is_open = all(map(self._modules.is_pack_class, bases)) or _declares_fields(kind)
         return [_read_attributes(value)] if is_open and kind.__module__ != "builtins" else None
+
+
+def _name_layer(layer: Any) -> str:
+    """Returns a function's or a class's name with its library. The standard library's modules vary by system."""
+    name = layer.__code__.co_name if type(layer) is types.FunctionType else str(getattr(layer, "__name__", ""))
+    package = str(getattr(layer, "__module__", "")).partition(".")[0]
+    return name if package in sys.stdlib_module_names else f"{package}.{name}"
 
 
 def _is_librarys_collection(cls: type) -> bool:

@@ -9,6 +9,7 @@ import dataclasses
 import functools
 import importlib.util
 import itertools
+import math
 import os
 import pathlib
 import sys
@@ -371,6 +372,11 @@ class Variables(unittest.TestCase):
         self.load("activate = torch.sin\ndef run(self, text): return activate")
         self.assertEqual(self.serve(), "")
         self.own.activate = torch.cos
+        self.assertEqual(self.serve(), "other my_code.activate")
+
+    def test_equal_names_in_two_libraries_differ(self):
+        self.load("activate = torch.sin\ndef run(self, text): return activate")
+        self.own.activate = math.sin
         self.assertEqual(self.serve(), "other my_code.activate")
 
     def test_a_workers_own_wrapper_of_a_librarys_function_is_no_difference(self):

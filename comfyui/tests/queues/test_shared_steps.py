@@ -367,11 +367,12 @@ class Tokens(SharedRig):
             return self.rig.plan(0.5)["status"]["checks"][0]
 
         self.comfyui.request("/probe/spoil-divided-forwards", {})
-        wrong = self.comfyui.run(make_own_prompt())
+        wrong = self.comfyui.run(first := make_own_prompt())
         self.assertEqual(self.list_gpus(wrong), self.both, self.comfyui.read_log())
         sentence = f"These divided results may be wrong: {wrong.files[0]['filename']}."
         self.comfyui.wait_until("the check names the image", lambda: sentence in read_check()["lines"])
         self.addCleanup(self.comfyui.request, "/distorch/check-status", {"pc": self.rig.helper, "action": "again"})
+        self.assert_like_alone(first, self.comfyui.run(first))  # ComfyUI's cache has lost the wrong result.
         self.assert_stays(make_own_prompt(), "a divided step has differed from the whole one")
         self.comfyui.request("/probe/spoil-divided-forwards", {"factor": 1})  # The next workflow is checked too.
         self.comfyui.request("/distorch/retry", {})
