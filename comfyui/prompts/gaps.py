@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Describes the nodes that an equipped guest turns out not to run, because it lacks their packs or their files."""
+"""Describes the nodes that a guest with packs turns out not to run, because it lacks their packs or their files."""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ Every guest runs the listed classes, but has neither the input files nor the nod
 all data that depends on another class. It also computes the data that follows from that, which another CPU may round
 differently. The job's remaining unlisted nodes need a guest that confines native reads, or its owner's consent.
 
-An equipped guest also takes the packs' nodes that may run a model, such as preprocessors, because the child on this PC
+A guest with packs also takes the packs' nodes that may run a model, such as preprocessors, because the child on this PC
 has no GPU.
 """
 
@@ -45,7 +45,7 @@ def divide(flow: Dataflow, job: JobPlan, guest: Guest, listed: Mapping[str, Move
 
     def check(node: str) -> Refusal | None:
         name = graph.describe_node(prompt, node)
-        uses_own_copies = guest.kind is WorkerKind.EQUIPPED and not classes[node].is_builtin
+        uses_own_copies = guest.kind is WorkerKind.WITH_PACKS and not classes[node].is_builtin
         return (
             _check_loader(name, listed.get(node))
             or _check_class(name, classes[node], WorkerKind.CONSENTING)
@@ -57,7 +57,7 @@ def divide(flow: Dataflow, job: JobPlan, guest: Guest, listed: Mapping[str, Move
     after_models = graph.find_dependents(prompt, prompt, job.users_loaders.__contains__)
     after_unlisted = graph.find_dependents(prompt, prompt, lambda node: not classes[node].is_for_guests)
     candidates = after_unlisted.intersection(job.shareable) - after_models
-    if guest.kind is WorkerKind.EQUIPPED:
+    if guest.kind is WorkerKind.WITH_PACKS:
         candidates -= _list_moved(flow, job, candidates, check)
     needed = graph.ancestors(prompt, job.targets, candidates.__contains__)
     refused = {node: refusal for node in needed if node not in candidates and (refusal := check(node))}
@@ -102,7 +102,7 @@ def _check_class(name: str, kind: NodeClass, worker: WorkerKind) -> Refusal | No
     if kind.is_for_confined_guests:
         return Refusal(Obstacle.UNCONFINED_GUEST, name) if worker is WorkerKind.UNCONFINED else None
     if kind.is_for_consenting_guests:
-        return None if worker in (WorkerKind.EQUIPPED, WorkerKind.CONSENTING) else Refusal(Obstacle.NO_CONSENT, name)
+        return None if worker in (WorkerKind.WITH_PACKS, WorkerKind.CONSENTING) else Refusal(Obstacle.NO_CONSENT, name)
     return Refusal(Obstacle.NOT_FOR_GUESTS, name)
 
 

@@ -48,7 +48,7 @@ class Planner:
         self._inputs: dict[str, Refusal] = {}  # The nodes whose data ComfyUI must send.
 
     def plan(self, gaps: Mapping[str, Gaps]) -> tuple[dict[WorkerKind, Outcome], dict[str, Outcome]]:
-        """Returns the job of each kind of worker, and that of each equipped guest in gaps.
+        """Returns the job of each kind of worker, and that of each guest with packs in gaps.
 
         Guests that accept the same nodes share one object.
         """
@@ -71,7 +71,7 @@ class Planner:
             return by_division[key]
 
         jobs = {kind: local if kind is WorkerKind.LOCAL else plan_guest(Guest(kind)) for kind in reversed(WorkerKind)}
-        return jobs, {gpu: plan_guest(Guest(WorkerKind.EQUIPPED, each)) for gpu, each in gaps.items()}
+        return jobs, {gpu: plan_guest(Guest(WorkerKind.WITH_PACKS, each)) for gpu, each in gaps.items()}
 
     # The following methods decide which nodes stay in ComfyUI.
 

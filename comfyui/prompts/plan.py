@@ -41,7 +41,7 @@ class WorkerKind(enum.Enum):
     LOCAL = enum.auto()  # A child in ComfyUI's PC.
     # A consenting guest with ComfyUI's code. It also runs the packs' models before the samplers, and uses its own
     # copies of the files that cannot travel.
-    EQUIPPED = enum.auto()
+    WITH_PACKS = enum.auto()
     CONSENTING = enum.auto()  # A guest whose owner has allowed all installed nodes.
     CONFINED = enum.auto()  # A guest on a PC that confines native reads.
     UNCONFINED = enum.auto()  # Any other guest.
@@ -189,8 +189,8 @@ class Plan:
     has_tokens: bool = False  # Its forwards can probably be divided by tokens. See workers/planning/tokens.py.
 
     jobs: Mapping[WorkerKind, JobPlan | Refusal] = dataclasses.field(default_factory=lambda: refuse_jobs(NO_SAMPLER))
-    # By GPU: the job of each equipped guest whose gaps are known. It takes the place of the one in jobs.
-    equipped_jobs: Mapping[str, JobPlan | Refusal] = dataclasses.field(default_factory=dict)
+    # By GPU: the job of each guest with packs whose gaps are known. It takes the place of the one in jobs.
+    pack_jobs: Mapping[str, JobPlan | Refusal] = dataclasses.field(default_factory=dict)
     split: SplitPlan | Refusal = NO_SAMPLER
     # It names the proof that another version of ComfyUI needs, and is empty if there can be none. See version_keys.py.
     version_key: str = ""
@@ -201,7 +201,7 @@ class Plan:
 
     def read_job(self, worker: WorkerKind, gpu: str = "") -> JobPlan | Refusal:
         job = self.jobs[worker]
-        return self.equipped_jobs.get(gpu, job) if worker is WorkerKind.EQUIPPED and isinstance(job, JobPlan) else job
+        return self.pack_jobs.get(gpu, job) if worker is WorkerKind.WITH_PACKS and isinstance(job, JobPlan) else job
 
     def find_job(self, worker: WorkerKind = WorkerKind.LOCAL, gpu: str = "") -> JobPlan | None:
         """Returns None if that kind of worker is refused. A guest's job has no node that the local one lacks.

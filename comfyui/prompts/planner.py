@@ -38,7 +38,7 @@ def make_plan(
     """Returns the plan of a validated prompt. outputs are the ids of the output nodes that it runs.
 
     A prompt that has one of the pack's loaders of diffusion models is always explicit, and has only facts. failing has
-    the classes whose nodes have failed in a child, and gaps those of each equipped guest, by its GPU.
+    the classes whose nodes have failed in a child, and gaps those of each guest with packs, by its GPU.
     """
     outputs = list(outputs)
     used = {node: prompt[node] for node in ancestors(prompt, outputs)}
@@ -105,7 +105,7 @@ def _add_jobs(
     """Returns a plan with its jobs. If it names files that ComfyUI lacks, only a guest on their PC can have one."""
     named = {node: missing for node, value in flow.prompt.items() if (missing := host.find_missing(value))}
     offered = {file.name for files in named.values() for file in files}
-    jobs, equipped_jobs = Planner(flow, listed, failing, offered).plan(gaps)
+    jobs, pack_jobs = Planner(flow, listed, failing, offered).plan(gaps)
     loaders = missing_files.find_loaders(flow, named) if named else {}
     local, widest = jobs[WorkerKind.LOCAL], jobs[WorkerKind.CONSENTING]
     if isinstance(local, Refusal):
@@ -129,7 +129,7 @@ def _add_jobs(
     split = plan.find_split()
     if split and split.nodes.isdisjoint(local.samplers):  # The scheduler expects the same samplers on every route.
         jobs = refuse_jobs(local.left_out or Refusal(Obstacle.NO_SAMPLER))
-    return dataclasses.replace(plan, jobs=jobs, equipped_jobs=equipped_jobs)
+    return dataclasses.replace(plan, jobs=jobs, pack_jobs=pack_jobs)
 
 
 def _add_missing_files(

@@ -83,7 +83,7 @@ def _forget_outdated_failures(state: State, previous: Household) -> None:
         if gpu.accepts_guests and gpu.name not in had_guests:  # Its PC has restarted, perhaps after an update.
             if state.proofs.lacking_classes.pop(gpu.name, None) is not None:
                 state.outdate_plans()
-            state.backoffs.clear(Attempt.DIRECT, Attempt.GUEST_NODE, Attempt.EQUIPPED, gpu=gpu.name)
+            state.backoffs.clear(Attempt.DIRECT, Attempt.GUEST_NODE, Attempt.WITH_PACKS, gpu=gpu.name)
             state.proofs.versions.pop(gpu.name, None)  # The next job reports it again.
         if gpu.lost_cause:  # Its identity is incomplete until it is opened again.
             continue

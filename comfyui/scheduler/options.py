@@ -58,4 +58,4 @@ class PlanRules:
     permissions: Permissions
     imports: Imports
     failing_classes: frozenset[str] = frozenset()
-    gaps: Mapping[str, Gaps] = dataclasses.field(default_factory=dict)  # By the GPU of each equipped guest.
+    gaps: Mapping[str, Gaps] = dataclasses.field(default_factory=dict)  # By the GPU of each guest with packs.

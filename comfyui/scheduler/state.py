@@ -270,16 +270,16 @@ class State:
     def choose_worker(self, plan: Plan, gpu: str, shares_steps: bool = False) -> WorkerKind:
         """Returns the kind of job that a GPU gets.
 
-        A consenting guest counts as equipped once its classes are known, or if it would otherwise get no job. Proofs of
+        A consenting guest is WITH_PACKS once its classes are known, or if it would otherwise get no job. Proofs of
         another version cover only a consenting guest's job, and a partner's hints should come from this PC.
         """
         listed = self.household.find(gpu)
         kind = listed.worker_kind if listed else WorkerKind.LOCAL
         if kind is not WorkerKind.CONSENTING or gpu in self.proofs.versions or plan.missing_files:
             return kind
-        has_job = gpu in plan.equipped_jobs and plan.find_job(WorkerKind.EQUIPPED, gpu) is not None
-        is_preferred = has_job and not self.backoffs.is_suspended(backoffs.identify_equipped(plan, gpu))
-        return WorkerKind.EQUIPPED if is_preferred and not shares_steps or plan.find_job(kind) is None else kind
+        has_job = gpu in plan.pack_jobs and plan.find_job(WorkerKind.WITH_PACKS, gpu) is not None
+        is_preferred = has_job and not self.backoffs.is_suspended(backoffs.identify_pack_job(plan, gpu))
+        return WorkerKind.WITH_PACKS if is_preferred and not shares_steps or plan.find_job(kind) is None else kind
 
     def find_job(self, plan: Plan, gpu: str, shares_steps: bool = False) -> JobPlan | None:
         """Returns the nodes that a GPU's worker would run, or None if that worker is refused."""

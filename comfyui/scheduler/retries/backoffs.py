@@ -38,8 +38,8 @@ class Attempt(enum.Enum):
     EQUAL_INPUTS = enum.auto()  # ComfyUI expects a node to have the input tensors that it had in its job.
     SPEEDUP = enum.auto()  # A workflow leaves ComfyUI although that has made it slower.
     DATA_NODE = enum.auto()  # A child runs a data node or a pack's node. The cause is the name of its class.
-    GUEST_NODE = enum.auto()  # An equipped guest runs a pack's node. The work is from gaps.name_need.
-    EQUIPPED = enum.auto()  # A guest gets more nodes of a workflow than a consenting one does.
+    GUEST_NODE = enum.auto()  # A guest with packs runs a pack's node. The work is from gaps.name_need.
+    WITH_PACKS = enum.auto()  # A guest gets more nodes of a workflow than a consenting one does.
 
 
 class Policy(NamedTuple):
@@ -71,7 +71,7 @@ POLICIES = {
     Attempt.SPEEDUP: Policy(3, 3),
     Attempt.DATA_NODE: Policy(1, 1),
     Attempt.GUEST_NODE: Policy(1, 1),
-    Attempt.EQUIPPED: Policy(1, 1, HOUR, DAY),
+    Attempt.WITH_PACKS: Policy(1, 1, HOUR, DAY),
 }
 # These causes may pass by themselves, so their stages override POLICIES.
 TRANSIENT_POLICIES = {
@@ -126,8 +126,8 @@ def identify_direct(plan: Plan | None, gpu: str) -> Scope:
     return Scope(Attempt.DIRECT, gpu, plan.structure if plan else "")
 
 
-def identify_equipped(plan: Plan, gpu: str) -> Scope:
-    return Scope(Attempt.EQUIPPED, gpu, plan.structure)
+def identify_pack_job(plan: Plan, gpu: str) -> Scope:
+    return Scope(Attempt.WITH_PACKS, gpu, plan.structure)
 
 
 class Backoff(NamedTuple):

@@ -121,7 +121,7 @@ def fail_direct(state: State, job: Job, reason: str, stage: str = "") -> None:
 
     The failure's stage decides whether the next such job goes to a new child, or waits for a backoff.
     """
-    is_reduced = _reduce_equipped_job(state, job, reason, stage)
+    is_reduced = _reduce_pack_job(state, job, reason, stage)
     if not is_reduced:
         count_direct_failure(state, None if job.is_built_in else job.plan, job.gpu, reason, stage)
     if job.failure is not None:
@@ -134,14 +134,14 @@ def fail_direct(state: State, job: Job, reason: str, stage: str = "") -> None:
         restart_child(state, job, "a pack's node has failed in it")
 
 
-def _reduce_equipped_job(state: State, job: Job, reason: str, stage: str) -> bool:
-    """Gives an equipped guest's later jobs fewer nodes. Returns False if that would not avoid the failure."""
-    if job.worker_kind is not WorkerKind.EQUIPPED or stage not in (*failures.WORKFLOW_STAGES, failures.ADOPTION):
+def _reduce_pack_job(state: State, job: Job, reason: str, stage: str) -> bool:
+    """Reduces the later jobs of a guest with packs. Returns False if that would not avoid the failure."""
+    if job.worker_kind is not WorkerKind.WITH_PACKS or stage not in (*failures.WORKFLOW_STAGES, failures.ADOPTION):
         return False
     planned = job.own_plan
     node = job.failed_node
     is_packs = planned.runs(node) and not planned.classes[node].is_builtin and not job.has_failed_here
-    if is_packs and planned.samplers != {node} and job.gpu in job.plan.equipped_jobs:
+    if is_packs and planned.samplers != {node} and job.gpu in job.plan.pack_jobs:
         value = planned.child_prompt[node]
         state.backoffs.count(Scope(Attempt.GUEST_NODE, job.gpu, gaps.name_need(value)), reason)
         state.outdate_plans(includes_latest=True)
@@ -149,7 +149,7 @@ def _reduce_equipped_job(state: State, job: Job, reason: str, stage: str) -> boo
         return True
     if job.plan.find_job(WorkerKind.CONSENTING) in (None, planned):
         return False
-    scope = backoffs.identify_equipped(job.plan, job.gpu)
+    scope = backoffs.identify_pack_job(job.plan, job.gpu)
     if not state.backoffs.is_suspended(scope):  # One cause may end several jobs.
         state.backoffs.count(scope, reason)
     state.notes.report(Reason.GUEST_LEAVES_PACKS(gpu=job.gpu, cause=reason))

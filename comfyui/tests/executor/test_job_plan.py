@@ -408,11 +408,11 @@ class Guests(unittest.TestCase):
         self.assertEqual(found.find_job(GUEST).adoptable - found.find_job().adoptable, {"resized"})
 
 
-class EquippedGuests(unittest.TestCase):
+class GuestsWithPacks(unittest.TestCase):
     def plan(self, classes=(), failures=(), **changes):
         gaps = {"attic": Gaps(dict.fromkeys(classes, "the node pack poses"), dict.fromkeys(failures, "no file"))}
         plan = planner.make_plan(*complete(changes), CATALOG, Mode.OTHER_PCS, gaps=gaps)
-        return plan.read_job(WorkerKind.EQUIPPED, "attic")
+        return plan.read_job(WorkerKind.WITH_PACKS, "attic")
 
     def test_it_runs_a_packs_preprocessor_and_gets_only_the_users_image(self):
         changes = starting_with("AllowedDetailer", image=["resized", 0], detector="yolox.onnx")

@@ -63,8 +63,8 @@ class PC(NamedTuple):
 
 PCS = (
     PC("same-pc", "LOCAL"),
-    PC("packs-and-consent", "EQUIPPED"),
-    PC("packs-without-files", "EQUIPPED", has_files=False),
+    PC("packs-and-consent", "WITH_PACKS"),
+    PC("packs-without-files", "WITH_PACKS", has_files=False),
     PC("packs-and-other-version", "CONSENTING"),
     PC("without-packs", "CONFINED", has_packs=False),
     PC("windows-without-consent", "UNCONFINED"),
@@ -197,10 +197,10 @@ def find_obstacle(workflow, pc):
 def list_pickles(prompt, job, pc):
     """Yields a clause for each pack's node that loads a pickle on a guest. Only plain data can be converted.
 
-    An equipped guest with the files uses its own copy.
+    A guest with packs and files uses its own copy.
     """
     on_worker = graph.ancestors(job.child_prompt, job.targets, job.guest_inputs.__contains__)
-    for node in on_worker if pc.worker != "LOCAL" and not (pc.worker == "EQUIPPED" and pc.has_files) else ():
+    for node in on_worker if pc.worker != "LOCAL" and not (pc.worker == "WITH_PACKS" and pc.has_files) else ():
         is_packs = node not in job.guest_inputs and not job.classes[node].is_builtin
         if is_packs and any(str(value).endswith(PICKLE_ENDINGS) for value in prompt[node]["inputs"].values()):
             yield f"{graph.describe_node(prompt, node)} loads a pickle, which may hold more than plain data"

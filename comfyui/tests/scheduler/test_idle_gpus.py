@@ -12,7 +12,7 @@ SDXL = public_trace.SDXL
 
 
 class IdleGPUs(unittest.TestCase):
-    def start(self, model=SDXL, process="direct child"):
+    def start(self, model=SDXL, process="child"):
         self.world = scenes.make_world(process, 1.0)
         self.world.run_queue(make_queue("first", [model] * 4))
         self.world.wait(60)
@@ -30,9 +30,9 @@ class IdleGPUs(unittest.TestCase):
 
     def test_the_last_prompt_of_an_odd_queue_is_shared(self):
         for model, process, limit in (
-            (SDXL, "direct child", 0.8),
+            (SDXL, "child", 0.8),
             (SDXL, "guest", 0.8),
-            (public_trace.KLEIN, "direct child", 0.85),
+            (public_trace.KLEIN, "child", 0.85),
         ):
             self.start(model, process)
             queue = make_queue("odd", [model] * 3)

@@ -70,7 +70,7 @@ class OutputJobs(Script):
             "loads face.pt, which is no safetensors", self.state.explain_no_worker(self.state.latest.plan, "attic")
         )
 
-    def run_equipped(self, lacking=()):
+    def run_pack_job(self, lacking=()):
         self.household = Household((make_gpu("attic", allows_all_nodes=True),))
         self.tick()
         self.report(events.GuestClassesRead("attic", dict.fromkeys(lacking, "the node pack poses")))
@@ -80,10 +80,10 @@ class OutputJobs(Script):
         return self.await_jobs()[-1]
 
     def test_a_guest_gets_only_the_preprocessors_that_it_has(self):
-        self.assertEqual(self.run_equipped(["AllowedDetailer"]).own_plan.guest_inputs, {"depth"})
+        self.assertEqual(self.run_pack_job(["AllowedDetailer"]).own_plan.guest_inputs, {"depth"})
 
     def test_a_preprocessor_that_fails_on_a_guest_runs_here_until_try_again(self):
-        job = self.run_equipped()
+        job = self.run_pack_job()
         self.assertIn("depth", job.own_plan.adoptable)
         self.assertEqual(self.state.find_job(job.plan, "attic", shares_steps=True).guest_inputs, {"depth"})
         failure = Failure("node", "node depth (AllowedDetailer) needs depth.pth, which that PC lacks", "")
@@ -93,18 +93,18 @@ class OutputJobs(Script):
         self.report(events.RetryRequested())
         self.assertEqual(self.state.plan_rules.gaps["attic"].failures, {})
 
-    def test_a_guest_that_refuses_an_equipped_job_gets_the_smaller_one_at_once(self):
-        job = self.run_equipped()
+    def test_a_guest_that_refuses_a_pack_job_gets_the_smaller_one_at_once(self):
+        job = self.run_pack_job()
         self.report(events.JobEnded(job.id, Failure("prepare", "a job has more than 2 GiB of inputs", "")))
         self.assertEqual(self.await_jobs()[-1].own_plan.guest_inputs, {"depth"})
 
-    def test_one_miss_of_several_equipped_jobs_starts_only_the_first_backoff(self):
-        job = self.run_equipped()
+    def test_one_miss_of_several_pack_jobs_starts_only_the_first_backoff(self):
+        job = self.run_pack_job()
         last = next(item for item in self.state.items if item.plan.key != job.plan.key)
         self.state.jobs[last.plan.key] = dataclasses.replace(job, item=last)
         self.assertEqual(len(self.state.jobs), 2)
         turn_events.jobs.distrust_guest(self.state, job, "another key")
-        self.assertEqual(self.state.backoffs.wait_seconds(backoffs.identify_equipped(job.plan, "attic")), backoffs.HOUR)
+        self.assertEqual(self.state.backoffs.wait_seconds(backoffs.identify_pack_job(job.plan, "attic")), backoffs.HOUR)
 
     def test_a_stale_guest_restarts_after_each_miss(self):
         self.household = Household((make_gpu("attic"),))

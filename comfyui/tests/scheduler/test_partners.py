@@ -39,7 +39,7 @@ class Division(unittest.TestCase):
 
 
 class Household(unittest.TestCase):
-    PROCESS = "direct child"
+    PROCESS = "child"
 
     def start(self, slowdown=1.0):
         self.world = scenes.make_world(self.PROCESS, slowdown)

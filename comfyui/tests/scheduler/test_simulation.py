@@ -137,7 +137,7 @@ class Faults(unittest.TestCase):
         world.settings = dataclasses.replace(world.settings, route=options.ALL_TOGETHER)
         run(world, "shared", [MODEL])
         world.rest()
-        guided = scenes.make_world("direct child", 1.0)
+        guided = scenes.make_world("child", 1.0)
         guided.wait(60)
         run(guided, "guided", [scenes.SDXL])
         guided.run_queue([Prompt(f"overlapped{number}", MODEL) for number in range(4)], stop_seconds=1.0)

@@ -114,7 +114,7 @@ def run_failures(figures, seeds, variant):
         results.append(report("delays that the tab does not name", sum(not each.is_named for each in freezes), 0))
     print(f"{len(scenes.CRASHES)} children that crash once")
     seconds = max(itertools.starmap(scenes.play_crash, scenes.CRASHES))
-    return [*results, report("longest time until a direct job has finished, in s", seconds, 120)]
+    return [*results, report("longest time until a job has finished, in s", seconds, 120)]
 
 
 def run_cpu(figures, seeds, variant):

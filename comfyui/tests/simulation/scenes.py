@@ -24,8 +24,8 @@ WATCH_SECONDS = 1.0  # Between two looks at the tab or at the jobs.
 NOTICE_SECONDS = 120.0  # The tab is watched until this long after a queue.
 
 # Each of these is whether the other GPU is in ComfyUI's PC, and the variant of the settings.
-PROCESSES = {"direct child": (True, "default"), "guest": (False, "default"), "agent": (False, "agent")}
-CHILDREN = ("direct child", "guest")
+PROCESSES = {"child": (True, "default"), "guest": (False, "default"), "agent": (False, "agent")}
+CHILDREN = ("child", "guest")
 ROUTES = ("queue", "faster GPU", "menu", "Run on", "picked image")
 # The seconds from Run until a process freezes. The other GPU is twice as fast as ComfyUI's.
 PHASES = {"idle": 0.0, "loading": 1.0, "sampling": 2.0, "decoding": 4.2}
@@ -38,7 +38,7 @@ FREEZES = (
     *itertools.product(["agent"], ("menu", "Run on", "picked image"), PHASES),  # Only these give it a split model.
 )
 FROZEN_STARTS = (
-    *(("direct child", route, "starting") for route in ROUTES),
+    *(("child", route, "starting") for route in ROUTES),
     *(("guest", route, "data child starts") for route in ROUTES),
 )
 FROZEN_GUEST_STARTS = tuple(("guest", route, "starting") for route in ROUTES)

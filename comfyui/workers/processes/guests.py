@@ -180,7 +180,7 @@ class Guests:
         listed = guest_requests.list_files(outline)
         link = self._connect(run)  # The guest starts while the files are copied.
         paths = {file.path for file in listed.values()}
-        has_consent = job.worker_kind in (WorkerKind.EQUIPPED, WorkerKind.CONSENTING)
+        has_consent = job.worker_kind in (WorkerKind.WITH_PACKS, WorkerKind.CONSENTING)
         of_packs = guest_requests.list_packs_files(outline, job.own_plan, listed) if has_consent else set()
         converted = self._conversions.convert(paths, link.inputs, of_packs)
         digests = {path: each.digest for path, each in converted.items()}
