@@ -78,6 +78,7 @@ class HostBuffer(Region):
 
     def extend(self, size, **kwargs):
         self.truncate(self.size + size)
+        return self.address + self.size - size
 
     def truncate(self, size=0, **kwargs):
         self._memory.add_copies(size - self.size)
