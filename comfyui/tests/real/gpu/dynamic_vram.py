@@ -76,8 +76,8 @@ class HostBuffer(Region):
     def get_raw_address(self):
         return self.address
 
-    def extend(self, size, **kwargs):
-        self.truncate(self.size + size)
+    def extend(self, size, reallocate=False, **kwargs):
+        self.truncate(size if reallocate else self.size + size)
         return self.address + self.size - size
 
     def truncate(self, size=0, **kwargs):
