@@ -125,11 +125,11 @@ class ConfinementGap(Scene):
 
     def test_a_child_imports_an_unknown_pack_only_after_the_user_has_allowed_it(self):
         self.report_gap()
-        self.assert_local(self.run_queue("forbidden", "probe, collector, library"))
+        self.assert_local(self.run_queue("forbidden", "probe, collector, library, samplers"))
         self.assertNotIn("forbidden", [event.get("text") for event in self.comfyui.read_child_events()])
         self.assertEqual(self.rig.read_status()["packs"]["skipped"], ["habits"])
         self.assertEqual(self.rig.read_status()["packs"]["unanswered"], ["habits"])
-        self.assert_served(self.run_queue("allowed", "probe, collector, library, habits"))
+        self.assert_served(self.run_queue("allowed", "probe, collector, library, samplers, habits"))
 
 
 class LostJobs:
