@@ -19,6 +19,8 @@ from typing import Any, Protocol
 
 import torch
 
+from ...comfy_internals.host import provenance
+
 TOOL_IDS = (4, 3, 2, 1)  # Python reserves the first two for no kind of tool.
 
 
@@ -75,7 +77,9 @@ def _monitoring(monitoring: Any, listener: Listener) -> Iterator[None]:
 
 @contextlib.contextmanager
 def _tracing(listener: Listener) -> Iterator[None]:
-    debugger = sys.gettrace()
+    previous = sys.gettrace()
+    # A hook of distorch only passes events on to the present hook, so calling it would recurse.
+    debugger = None if previous is None or provenance.find_origin(previous) == provenance.DISTORCH else previous
     threads_debugger = threading.gettrace()
     note_call = listener.note_call
     note_line = listener.note_line
@@ -114,6 +118,6 @@ def _tracing(listener: Listener) -> Iterator[None]:
         if sys.gettrace() is not on_call:
             raise Unavailable
     finally:
-        sys.settrace(debugger)
+        sys.settrace(previous)
         threading.settrace(threads_debugger)
         has_ended = True

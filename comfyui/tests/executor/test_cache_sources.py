@@ -73,6 +73,7 @@ class SharedSteps(unittest.TestCase):
     def test_the_latent_of_an_excluded_partner_leaves_the_cache(self):
         dispatcher = mock.Mock()
         dispatcher.query.return_value = False, False  # No check needs this prompt.
+        dispatcher.checks.take_wrong_dividers.return_value = set()
         running = RunningPrompt(mock.Mock(plan=Plan()), mock.Mock())
         team = mock.Mock(partners=[mock.Mock(gpu="attic")])
         way = SharedForward(dispatcher, running, {"sampler": mock.Mock(team=team)}, {}.get)
