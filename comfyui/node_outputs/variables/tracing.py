@@ -19,8 +19,6 @@ from typing import Any, Protocol
 
 import torch
 
-from ...comfy_internals.host import provenance
-
 TOOL_IDS = (4, 3, 2, 1)  # Python reserves the first two for no kind of tool.
 
 
@@ -78,8 +76,8 @@ def _monitoring(monitoring: Any, listener: Listener) -> Iterator[None]:
 @contextlib.contextmanager
 def _tracing(listener: Listener) -> Iterator[None]:
     previous = sys.gettrace()
-    # A hook of distorch only passes events on to the present hook, so calling it would recurse.
-    debugger = None if previous is None or provenance.find_origin(previous) == provenance.DISTORCH else previous
+    # A forwarder only passes events on to the present hook, so calling it would recurse.
+    debugger = None if getattr(previous, "is_forwarder", False) else previous
     threads_debugger = threading.gettrace()
     note_call = listener.note_call
     note_line = listener.note_line
@@ -121,3 +119,4 @@ def _tracing(listener: Listener) -> Iterator[None]:
         sys.settrace(previous)
         threading.settrace(threads_debugger)
         has_ended = True
+        vars(on_call)["is_forwarder"] = True

@@ -168,6 +168,7 @@ def forward_thread_hooks() -> None:
             hook = read_hook()
             return None if hook is None or hook is forward else hook(*event)
 
+        vars(forward)["is_forwarder"] = True  # See node_outputs/variables/tracing.py.
         return forward
 
     threading.setprofile(make_forwarder(threading.getprofile))
