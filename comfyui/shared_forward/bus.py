@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 import comfy.model_management
 import torch
@@ -29,11 +30,15 @@ class Bus:
         if self._backend and self._stream is not None:
             self._stream.wait_stream(self._backend.current_stream(self._device))
 
-    def download(self, pairs: Pairs) -> None:
-        """Copies to shared memory. Returns when these and all earlier copies are done."""
+    def download(self, pairs: Pairs) -> Any:
+        """Issues copies to shared memory. Returns an event for await_download."""
         self._copy(pairs)
-        if self._stream is not None:
-            self._stream.synchronize()
+        return None if self._stream is None else self._stream.record_event()
+
+    def await_download(self, event: Any) -> None:
+        """Returns when a download and all earlier copies are done."""
+        if event is not None:
+            event.synchronize()
 
     def upload(self, pairs: Pairs) -> None:
         """Issues copies from shared memory. Their targets must have been allocated before begin."""
@@ -50,7 +55,7 @@ class Bus:
             self._backend.current_stream(self._device).synchronize()
 
     def close(self) -> None:
-        self.download(())
+        self.await_download(self.download(()))
         if self._is_pinned:
             comfy.model_management.unpin_memory(self._memory)
 

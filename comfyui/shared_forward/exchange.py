@@ -3,12 +3,13 @@
 
 """An all-gather between the processes of one PC, through shared memory.
 
-Each member has a status line and two slots, which it fills in turn. It may overwrite a slot once all members have
-signalled the next chunk, because each of them finishes reading a chunk before it signals another one.
+Each member has a status line and a ring of slots. It writes chunk n + 1 while it waits for the others' chunk n, so that
+the bus stays busy. By then they have signalled chunk n - 1, and thus have read chunk n - 3. So four slots suffice.
 """
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import mmap
 import os
@@ -25,10 +26,11 @@ import torch
 from . import bus
 
 FOLDER = "/dev/shm"  # Windows has named mappings instead.
-MAX_SLOT_BYTES = 16 << 20
-MIN_SLOT_BYTES = 1 << 20
+SLOTS = 4  # Of each member.
+MAX_SLOT_BYTES = 8 << 20
+MIN_SLOT_BYTES = 1 << 19
 STATUS_BYTES = 4096  # For the status lines of all members.
-# A status line has these words. Tags and values alternate between two words, as the slots do.
+# A status line has these words. Tags and values alternate between two words.
 LINE_WORDS = 8
 SEQUENCE = 0
 STOP = 1
@@ -60,6 +62,15 @@ class Piece(NamedTuple):
     shapes: Sequence[tuple[int, ...]]  # Of each member's part.
 
 
+class _Chunk(NamedTuple):
+    """The copies for one slot of each member."""
+
+    number: int  # Of the signals before its own.
+    downloads: bus.Pairs
+    uploads: bus.Pairs
+    tensors: list[list[torch.Tensor]] | None  # Only a group's last chunk has them, by member.
+
+
 class MemberLost(Exception):
     """A member has stopped, or has reached another exchange."""
 
@@ -76,7 +87,7 @@ def make_address(members: int) -> Address:
     """
     address = Address(name=f"distorch-{secrets.token_hex(16)}", members=members, slot_bytes=MAX_SLOT_BYTES)
     if sys.platform != "win32":
-        spare_bytes = shutil.disk_usage(FOLDER).free // (4 * members)
+        spare_bytes = shutil.disk_usage(FOLDER).free // (2 * SLOTS * members)
         if spare_bytes < MIN_SLOT_BYTES:
             raise OSError(f"{FOLDER} is full; free it, or give the container a larger --shm-size")
         address["slot_bytes"] = min(MAX_SLOT_BYTES, spare_bytes - spare_bytes % MIN_SLOT_BYTES)
@@ -112,11 +123,12 @@ def _pair_chunk(buffers: Sequence[torch.Tensor], slot: torch.Tensor, start: int)
     pairs = []
     offset = -start  # Of a buffer in the slot.
     for buffer in buffers:
+        size = buffer.numel()
         low = max(offset, 0)
-        high = min(offset + buffer.numel(), slot.numel())
+        high = min(offset + size, slot.numel())
         if low < high:
-            pairs.append((slot[low:high], buffer[low - offset : high - offset]))
-        offset += buffer.numel()
+            pairs.append((slot[low:high], buffer if high - low == size else buffer[low - offset : high - offset]))
+        offset += size
     return pairs
 
 
@@ -126,7 +138,7 @@ class Exchange:
     def __init__(self, address: Address, rank: int, device: torch.device, on_wait: OnWait) -> None:
         members = address["members"]
         self._slot_bytes = address["slot_bytes"]
-        memory = _open_memory(address["name"], STATUS_BYTES + 2 * members * self._slot_bytes)
+        memory = _open_memory(address["name"], STATUS_BYTES + SLOTS * members * self._slot_bytes)
         words = memoryview(memory)[:STATUS_BYTES].cast("Q")
         whole = torch.frombuffer(memory, dtype=torch.uint8)
         self.rank = rank
@@ -134,7 +146,7 @@ class Exchange:
         self.bus = bus.Bus(device, whole)
         self._others = [other for other in range(members) if other != rank]
         self._lines = [words[member * LINE_WORDS :][:LINE_WORDS] for member in range(members)]
-        self._slots = [pair.unbind() for pair in whole[STATUS_BYTES:].view(members, 2, -1)]
+        self._slots = [ring.unbind() for ring in whole[STATUS_BYTES:].view(members, SLOTS, -1)]
         self._on_wait = on_wait
         self._sequence = 0
 
@@ -143,21 +155,33 @@ class Exchange:
 
         A group travels while the GPU does the work that the caller has issued for the previous one.
         """
-        prepared = [self._allocate(group) for group in groups]
-        self.bus.begin()
+        tag = zlib.crc32(repr([[(piece.shapes, piece.local.dtype) for piece in group] for group in groups]).encode())
+        chunks: collections.deque[_Chunk] = collections.deque()  # A group's memory is free after its last chunk.
         for group in groups:
-            tensors, buffers = prepared.pop(0)
-            tag = zlib.crc32(repr([(piece.shapes, piece.local.dtype) for piece in group]).encode())
+            chunks += self._plan_chunks(group, self._sequence + len(chunks))
+        self.bus.begin()
+        following = self.bus.download(chunks[0].downloads)
+        while chunks:
+            chunk = chunks.popleft()
+            if chunk.number != self._sequence:  # The other exchange has overwritten this chunk.
+                raise RuntimeError("an attention kernel needs another exchange between two groups of heads")
+            downloaded = following
             try:
-                self._transfer(buffers, tag)
-            finally:
+                following = self.bus.download(chunks[0].downloads) if chunks else None
+                self.bus.await_download(downloaded)
+                self._signal(tag)
+                self.bus.upload(chunk.uploads)
+            except BaseException:
+                self.bus.finish()  # The copies still use memory that later kernels may get.
+                raise
+            if chunk.tensors is not None:
                 self.bus.finish()
-            yield tensors
+                yield chunk.tensors
 
     def broadcast(self, value: int) -> int:
         """Waits for all members, and returns the value of rank 0. Raises MemberLost."""
         turn = self._sequence % 2
-        self.bus.download(())
+        self.bus.await_download(self.bus.download(()))
         self._lines[self.rank][VALUE + turn] = value
         self._signal(0)
         return self._lines[0][VALUE + turn]
@@ -170,23 +194,21 @@ class Exchange:
         self.stop()
         self.bus.close()
 
-    def _allocate(self, group: Sequence[Piece]) -> tuple[list[list[torch.Tensor]], list[list[torch.Tensor]]]:
-        """Returns each member's tensors, and their bytes."""
+    def _plan_chunks(self, group: Sequence[Piece], sequence: int) -> list[_Chunk]:
+        """Allocates the other members' tensors. Returns at least one chunk, and sequence numbers the first."""
         tensors = [
             [piece.local if rank == self.rank else piece.local.new_empty(piece.shapes[rank]) for piece in group]
             for rank in range(len(self._lines))
         ]
-        return tensors, [_view_bytes(listed) for listed in tensors]
-
-    def _transfer(self, buffers: list[list[torch.Tensor]], tag: int) -> None:
-        size = max(sum(buffer.numel() for buffer in listed) for listed in buffers)
-        for start in range(0, size, self._slot_bytes):
-            turn = self._sequence % 2
-            self.bus.download(_pair_chunk(buffers[self.rank], self._slots[self.rank][turn], start))
-            self._signal(tag)
-            for rank in self._others:
-                pairs = _pair_chunk(buffers[rank], self._slots[rank][turn], start)
-                self.bus.upload([(buffer, shared) for shared, buffer in pairs])
+        buffers = [_view_bytes(listed) for listed in tensors]
+        size = max(1, *[sum([buffer.numel() for buffer in listed]) for listed in buffers])
+        chunks = []
+        for number, start in enumerate(range(0, size, self._slot_bytes), sequence):
+            pairs = [_pair_chunk(own, ring[number % SLOTS], start) for own, ring in zip(buffers, self._slots)]
+            uploads = [(buffer, shared) for rank in self._others for shared, buffer in pairs[rank]]
+            is_last = start + self._slot_bytes >= size
+            chunks.append(_Chunk(number, pairs[self.rank], uploads, tensors if is_last else None))
+        return chunks
 
     def _signal(self, tag: int) -> None:
         """Returns when all members have signalled as often, with the same tag."""

@@ -39,9 +39,12 @@ class Bus:
     def begin(self) -> None:
         self._streams.copy_end = max(self._streams.copy_end, self._streams.compute_end)
 
-    def download(self, pairs: Pairs) -> None:
+    def download(self, pairs: Pairs) -> float:
         self.upload(pairs)
-        sleep_until(self._streams.copy_end)
+        return self._streams.copy_end
+
+    def await_download(self, event: float) -> None:
+        sleep_until(event)
 
     def upload(self, pairs: Pairs) -> None:
         self._streams.copy([source.numel() for _, source in pairs])
@@ -53,7 +56,7 @@ class Bus:
         sleep_until(self._streams.compute_end)
 
     def close(self) -> None:
-        self.download(())
+        self.await_download(self.download(()))
 
 
 class Forward(NamedTuple):

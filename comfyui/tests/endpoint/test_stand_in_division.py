@@ -73,11 +73,11 @@ class Buses(unittest.TestCase):
         simulated.finish()
         self.assertAlmostEqual(streams.compute_end - start, 100 + COPY_SECONDS)
 
-    def test_a_download_blocks(self):
+    def test_the_wait_for_a_download_blocks(self):
         simulated = divided.Bus(Streams(RATES, SLOT_RATE), torch.device("cpu"), torch.empty(0))
         data = torch.empty(20, dtype=torch.uint8)
         start = time.perf_counter()
-        simulated.download([(data, data)])
+        simulated.await_download(simulated.download([(data, data)]))
         self.assertGreaterEqual(time.perf_counter() - start, 0.02)
 
 

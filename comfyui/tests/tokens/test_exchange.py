@@ -6,6 +6,7 @@
 import contextlib
 import os
 import random
+import time
 import types
 import unittest
 from unittest import mock
@@ -44,6 +45,50 @@ class AllGather(unittest.TestCase):
             expected = [[list(listed) for listed in zip(*group)] for group in groups]
             for received in run_members(count, work):
                 torch.testing.assert_close(received, expected, rtol=0, atol=0)
+
+    def test_no_slot_is_overwritten_before_the_slowest_stream_has_read_it(self):
+        class LazyBus(bus.Bus):
+            """Rank 0 copies as late as a stream may, and the other one at once."""
+
+            is_lazy = False
+
+            def __init__(self, *args):
+                super().__init__(*args)
+                self.issued = []
+
+            def download(self, pairs):
+                self.upload(pairs)
+                return len(self.issued)
+
+            def upload(self, pairs):
+                self.issued.append(list(pairs))
+                if not self.is_lazy:
+                    self._copy(self.issued.pop())
+
+            def await_download(self, event):
+                time.sleep(0.002 * self.is_lazy)
+                for pairs in self.issued[:event]:
+                    self._copy(pairs)
+                    pairs.clear()
+
+        parts = torch.arange(20_000, dtype=torch.int32).view(2, -1)
+
+        def work(end):
+            end.bus.is_lazy = end.rank == 0
+            received = gather_one(end, parts[end.rank], [parts[0].shape] * 2)
+            end.broadcast(0)
+            return torch.stack(received)
+
+        with mock.patch.object(bus, "Bus", LazyBus):
+            torch.testing.assert_close(run_members(2, work), [parts, parts], rtol=0, atol=0)
+
+    def test_an_exchange_between_two_groups_is_an_error_instead_of_wrong_data(self):
+        def work(end):
+            groups = end.all_gather([[Piece(torch.ones(2), [(2,), (2,)])]] * 2)
+            return [gather_one(end, torch.zeros(2), [(2,), (2,)]) for _ in groups]
+
+        for error in run_members(2, work):
+            self.assertRegex(str(error), "another exchange between two groups")
 
     def test_members_with_other_types_of_one_size_do_not_mix_their_bytes(self):
         def work(end):
@@ -97,7 +142,7 @@ class AllGather(unittest.TestCase):
             exchange.unlink(address)
             return address["slot_bytes"]
 
-        self.assertEqual([make(64 << 30), make(64 << 20)], [16 << 20, 4 << 20])
+        self.assertEqual([make(64 << 30), make(64 << 20)], [8 << 20, 2 << 20])
         with self.assertRaisesRegex(OSError, "/dev/shm is full.*--shm-size"):
             make(1 << 20)
 
@@ -123,8 +168,11 @@ class Streams(unittest.TestCase):
         return [call[0] for call in calls.mock_calls]
 
     def test_the_second_group_travels_without_waiting_for_the_kernel_of_the_first(self):
-        group = ["copy", "copies.synchronize", "kernels.wait_stream", "compute"]
-        self.assertEqual(self.record(True), ["copies.wait_stream", *group, *group, "copies.synchronize", "unpin"])
+        download = ["copy", "copies.record_event"]
+        wait = "copies.record_event().synchronize"
+        group = [wait, "kernels.wait_stream", "compute"]
+        closing = ["copies.record_event", wait, "unpin"]
+        self.assertEqual(self.record(True), ["copies.wait_stream", *download, *download, *group, *group, *closing])
 
     def test_memory_that_cannot_be_pinned_is_used_too(self):
         self.assertEqual(self.record(False), self.record(True)[:-1])

@@ -129,6 +129,9 @@ class _Stream(contextlib.nullcontext):
     def wait_stream(self, *args: Any) -> None:
         pass
 
+    def record_event(self) -> Any:
+        return self
+
     wait_event = record = synchronize = wait_stream
 
 
