@@ -15,6 +15,7 @@ from typing import Any
 import torch
 
 from ..comfy_internals.host import speed
+from ..node_outputs.calls.model_state import list_modules
 
 MEMORY_STATE = ("_", "comfy_")  # ComfyUI's memory manager sets the attributes with these prefixes.
 MAX_METHODS = 1024  # Whose sources stay cached.
@@ -28,7 +29,7 @@ def list_blocks(model: torch.nn.Module) -> list[tuple[str, torch.nn.Module]]:
 
 def describe_blocks(model: torch.nn.Module) -> tuple[Hashable, ...]:
     """Returns a value for each block. It is equal for the blocks of a list that run the same code."""
-    return tuple((name, *map(_describe_module, block.modules())) for name, block in list_blocks(model))
+    return tuple((name, *map(_describe_module, list_modules(block))) for name, block in list_blocks(model))
 
 
 def _describe_module(module: torch.nn.Module) -> tuple[Any, ...]:
@@ -54,7 +55,7 @@ def find_obstacle(model: torch.nn.Module, options: dict[str, Any]) -> str:
     """Returns a clause on why a model's forward must stay whole, or "". options are its transformer_options."""
     if not list_blocks(model):
         return "it has no list of blocks"
-    for module in model.modules():
+    for module in (modules := list_modules(model)):
         attributes = vars(module)
         if attributes.get(speed.COMPILED_CALL) or speed.uncompiled(module) is not module:
             return "it is compiled"
@@ -63,7 +64,7 @@ def find_obstacle(model: torch.nn.Module, options: dict[str, Any]) -> str:
     # Members could decide differently about a cache, and a repeated step would find it half filled.
     if _keeps_state(model) or any(_keeps_state(block) for _, block in list_blocks(model)):
         return "it keeps a cache between steps"
-    return find_layer_obstacle(model.modules())
+    return find_layer_obstacle(modules)
 
 
 def find_layer_obstacle(layers: Iterable[torch.nn.Module]) -> str:

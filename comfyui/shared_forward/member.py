@@ -18,6 +18,7 @@ import torch
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from ..comfy_internals.host import speed
+from ..node_outputs.calls.model_state import list_modules
 from ..scheduler.placement.division import MIN_TOKENS
 from . import attention, blocks, rules, tokens
 from .block_check import BlockCheck, Call
@@ -39,7 +40,7 @@ class Member:
         self._model = patcher.model.diffusion_model
         self._group = tokens.Group(exchange.rank, shares, exchange, rules.dispatch)
         self._blocks = [block for _, block in blocks.list_blocks(self._model)]
-        self._layers = list(filter(blocks.is_linear, self._model.modules()))
+        self._layers = list(filter(blocks.is_linear, list_modules(self._model)))
         self._check: BlockCheck | None = None
         self._restorers = contextlib.ExitStack()  # They run at the end of a forward.
         if cause := blocks.find_layer_obstacle(self._layers):

@@ -116,10 +116,12 @@ class Models:
         """ComfyUI keeps a backup of each weight that it has patched or converted."""
         weights = {}
         for number, patcher in enumerate(self.patchers):
-            parameters = dict(torch.nn.Module.named_parameters(patcher.model))
+            modules = model_state.name_modules(patcher.model)
+            parameters = model_state.name_tensors(modules, "_parameters")
             names = random.Random(0).sample(sorted(parameters), min(len(parameters), model_state.MAX_SAMPLED_WEIGHTS))
             chosen: dict[str, torch.Tensor] = {name: parameters[name] for name in names}
-            chosen.update(item for item in torch.nn.Module.named_buffers(patcher.model) if item[0].endswith("sigmas"))
+            buffers = model_state.name_tensors(modules, "_buffers")
+            chosen.update(item for item in buffers.items() if item[0].endswith("sigmas"))
             for name, weight in chosen.items():
                 weight = patcher.backup[name].weight if name in patcher.backup else weight
                 is_readable = isinstance(weight, torch.Tensor) and model_state.is_readable(weight)

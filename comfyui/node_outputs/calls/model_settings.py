@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from .model_state import MEMORY_MARK, is_patcher, list_helpers
+from .model_state import MEMORY_MARK, is_patcher, list_helpers, name_modules
 
 SETTING_TYPES = (bool, int, float, str)
 CLASS = "__class__"
@@ -18,7 +18,7 @@ CLASS = "__class__"
 
 def _name_parts(model: torch.nn.Module) -> Iterator[tuple[str, Any]]:
     """Yields each module with its path, and the model's plain objects, such as its latent format."""
-    yield from model.named_modules()
+    yield from name_modules(model)
     helpers = set(map(id, list_helpers(model)))
     yield from ((name, value) for name, value in vars(model).items() if id(value) in helpers and not is_patcher(value))
 

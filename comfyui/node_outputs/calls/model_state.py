@@ -128,9 +128,37 @@ def identify(value: Any) -> Any:
     return id(value)
 
 
+def name_modules(root: torch.nn.Module) -> list[tuple[str, torch.nn.Module]]:
+    """Returns the items of named_modules. Its nested generators are slow, and the GPUs wait for these walks."""
+    named = {}  # By id.
+    pending = [("", root)]
+    while pending:
+        path, module = item = pending.pop()
+        if id(module) not in named:
+            named[id(module)] = item
+            if children := module._modules:
+                prefix = path and f"{path}."
+                pending += [(prefix + name, child) for name, child in reversed(children.items()) if child is not None]
+    return list(named.values())
+
+
+def list_modules(root: torch.nn.Module) -> list[torch.nn.Module]:
+    return [module for _, module in name_modules(root)]
+
+
+def name_tensors(modules: Iterable[tuple[str, torch.nn.Module]], kind: str) -> dict[str, torch.Tensor]:
+    """Returns the "_parameters" or "_buffers" of a result of name_modules. A shared one has only its first name."""
+    named: dict[int, tuple[str, torch.Tensor]] = {}  # By id.
+    for path, module in modules:
+        for name, tensor in vars(module)[kind].items():
+            if tensor is not None and id(tensor) not in named:
+                named[id(tensor)] = f"{path}.{name}" if path else name, tensor
+    return dict(named.values())
+
+
 def list_parts(root: torch.nn.Module) -> list[Any]:
     """Returns a model's modules and its plain objects, such as its latent format."""
-    return [*root.modules(), *list_helpers(root)]
+    return [*list_modules(root), *list_helpers(root)]
 
 
 def list_helpers(owner: Any) -> list[Any]:
@@ -171,7 +199,7 @@ def read_sample(tensor: torch.Tensor) -> str:
 
 def list_added_code(root: torch.nn.Module) -> Iterator[Any]:
     """Yields the hooks of a model's modules, and the functions that replace the forward of a single module."""
-    for module in root.modules():
+    for module in list_modules(root):
         yield from module._forward_hooks.values()
         yield from module._forward_pre_hooks.values()
         if "forward" in vars(module):

@@ -37,7 +37,8 @@ class Snapshot:
         self._patched = set(patcher.object_patches_backup)
         members = vars(patcher.model).items()
         helpers = [(name, value) for name, value in members if name in HELPERS and hasattr(value, "__dict__")]
-        self._modules = [(path, each, _copy_members(each)) for path, each in (*patcher.model.named_modules(), *helpers)]
+        named = (*model_state.name_modules(patcher.model), *helpers)
+        self._modules = [(path, each, _copy_members(each)) for path, each in named]
 
     def list_modules(self) -> list[Any]:
         return [module for _, module, _ in self._modules]

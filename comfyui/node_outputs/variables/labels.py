@@ -160,7 +160,8 @@ class Modules:
 
     def _find_pack(self, file: str) -> str | None:
         if file not in self._files:
-            names = (name for path, name in self._packs.items() if os.path.join(file, "").startswith(path))
+            folder = os.path.join(file, "")
+            names = (name for path, name in self._packs.items() if folder.startswith(path))
             self._files[file] = next(names, None)
             if self._files[file] is not None and provenance.find_file_origin(file) == provenance.DISTORCH:
                 self._files[file] = None
