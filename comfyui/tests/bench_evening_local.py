@@ -112,9 +112,7 @@ class TimedCall:
         else:
             issued = self._issue_whole(begin, inputs, lambda: self.original(*args, **kwargs))
         generator = numpy.random.default_rng(compute_checksum(inputs))
-        result = tree_map_only(torch.Tensor, lambda t: draw_values(t, generator), issued.result)
-        if buffer is not None:
-            result = buffer.copy_(result)
+        result = tree_map_only(torch.Tensor, lambda t: draw_values(t, generator, buffer), issued.result)
         self.gpu.occupy(issued.begin, issued.seconds)
         log("call", f"{issued.busy_seconds:.4f}")
         if self.name.endswith(" forward"):
@@ -152,11 +150,14 @@ def compute_checksum(values: list[Any]) -> int:
     return checksum
 
 
-def draw_values(traced: torch.Tensor, generator: numpy.random.Generator) -> torch.Tensor:
-    """Uses NumPy, because a child would take a draw from a PyTorch generator for a sampler's noise."""
+def draw_values(traced: torch.Tensor, generator: numpy.random.Generator, buffer: Any) -> torch.Tensor:
+    """Uses NumPy, because a child would take a draw from a PyTorch generator for a sampler's noise.
+
+    A VAE that gets a buffer writes directly into it.
+    """
     if not traced.is_floating_point():
         return torch.ones(traced.shape, dtype=traced.dtype)  # an attention mask
-    result = torch.zeros(traced.shape, dtype=traced.dtype)
+    result = torch.zeros(traced.shape, dtype=traced.dtype) if buffer is None else buffer.zero_()
     varying = result.view(-1)[:VARYING_VALUES]
     varying.copy_(torch.from_numpy(generator.uniform(-1, 1, len(varying))))
     return result
