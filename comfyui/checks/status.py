@@ -32,7 +32,7 @@ PASSED_WORKFLOW_CHECK = 'It has passed "Check with my workflow", which is a sepa
 SLOW_SLOT = "With such a slow slot, only prompts with long steps are divided."
 UNPINNED = "Those copies use unpinned RAM, because pinning is turned off or the driver refuses it."
 MIN_SLOT_RATE = 5e9  # Bytes per second. PCIe 4.0 x4 exceeds it, and PCIe 3.0 x4 does not.
-MIN_PINNABLE_BYTES = 64 << 20  # An agent measures a slot with copies of up to this size. Doctor has this limit too.
+MIN_PINNABLE_BYTES = 64 << 20  # An agent measures a slot with copies of up to this size. A test ties it to doctor's.
 MAX_MODELS = 3  # whose passes are shown
 
 

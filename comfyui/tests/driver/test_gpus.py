@@ -10,6 +10,7 @@ import copy
 import json
 import os
 import pathlib
+import re
 import tempfile
 import threading
 import types
@@ -128,6 +129,11 @@ class Slots(Case):
         self.assertEqual(self.describe(13e9, 25e9), [rates.format(13.0)])
         self.assertEqual(self.describe(3.2e9, 25e9), [rates.format(3.2), status.SLOW_SLOT])
         self.assertEqual(self.describe(3.2e9, 25e9, pinnable_bytes=0), [rates.format(3.2), status.UNPINNED])
+
+    def test_the_limit_for_unpinned_copies_equals_that_of_doctor(self):
+        source = (pathlib.Path(__file__).parents[3] / "agent/diagnose/agent.go").read_text(encoding="utf-8")
+        ((count, shift),) = re.findall(r"(?m)^const minPinnableBytes = (\d+) << (\d+)$", source)
+        self.assertEqual(status.MIN_PINNABLE_BYTES, int(count) << int(shift))
 
     def test_an_unmeasured_slot_has_no_sentence(self):
         self.assertEqual(self.describe(None, None), [])
