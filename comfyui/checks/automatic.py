@@ -94,8 +94,11 @@ class Checker:
         workflow = self._latest = _identify(item, teams)
         return any(self._is_due(gpu, workflow) for gpu in self._with_workers)
 
+    def note_prompt(self, item: Queued) -> None:
+        self._divisions.note_prompt(item.id, _name_samplings(item))
+
     def note_division(self, item: Queued) -> None:
-        self._divisions.note_prompt(item.id, _identify_division(item))
+        self._divisions.note_division(item.id, _name_samplings(item), _identify_division(item))
 
     def take_wrong_dividers(self) -> set[str]:
         return self._divisions.take_finders()
@@ -123,8 +126,9 @@ class Checker:
     def list_unchecked(
         self, household: Household, with_workers: Collection[str], reference: Reference | None
     ) -> frozenset[str]:
-        """A GPU that has left gets new attempts."""
+        """A GPU that has left gets new attempts. Each tick calls it, so it also stores the names of divided results."""
         self._household = household
+        self._divisions.store_results()
         checked = [gpu for gpu in household.usable if gpu.name in with_workers]
         self._with_workers = frozenset(gpu.identity for gpu in checked)
         usable = {gpu.identity for gpu in household.usable}
@@ -290,6 +294,10 @@ def _identify_files(item: Queued) -> list[list[str]]:
 
 def _identify_division(item: Queued) -> str:
     return graph.digest([_identify_files(item), describe_patches(item)])
+
+
+def _name_samplings(item: Queued) -> list[str]:
+    return [item.name_sampling(sampler) for sampler in item.plan.loaders]
 
 
 def _note_team(finding: Finding, team: Team, gpu: str) -> Finding:

@@ -4,16 +4,20 @@
 """Records the divisions by tokens that a spot check has found wrong, and names their images.
 
 A pass holds for one team and class of size. A failure holds for a workflow with its patches at any size and in any
-team, because each further attempt could spoil an image.
+team, because each further attempt could spoil an image. The names of the results are stored, because ComfyUI may end
+before the check, and its history is then lost.
 """
 
 from __future__ import annotations
 
+import functools
 import logging
 import threading
 import time
 from collections.abc import Iterable
+from typing import Any
 
+from ..comfy_internals.host.json_file import JsonFile
 from ..lru import LRU
 from ..scheduler.gpus import GPU
 from . import built_in, status
@@ -21,7 +25,11 @@ from .store import Outcome, open_store
 
 log = logging.getLogger("distorch")
 
-MAX_PROMPTS = 10_000  # ComfyUI's history has as many.
+FILE = JsonFile("distorch-divided.json", "the names of divided results")
+MAX_RESULTS = 2000
+MAX_SAMPLINGS = 256  # Whose latents ComfyUI or distorch may still have cached.
+MAX_RUNNING_PROMPTS = 16
+SENTENCE = "These divided results may be wrong: {names}."
 CLAUSE = "a divided step has differed from the whole one (see the automatic check in the GPUs' details)"
 
 
@@ -38,13 +46,37 @@ class Divisions:
     """Any thread may use it."""
 
     def __init__(self) -> None:
-        self._by_prompt: LRU[str, str] = LRU(MAX_PROMPTS)  # The Workflow.division of each divided prompt.
+        self._by_sampling: LRU[str, str] = LRU(MAX_SAMPLINGS)  # The Workflow.division of each Queued.name_sampling.
+        self._running: LRU[str, set[str]] = LRU(MAX_RUNNING_PROMPTS)  # By id: the divisions behind a prompt's results.
         self._finders: set[str] = set()  # See take_finders.
         self._lock = threading.Lock()
 
-    def note_prompt(self, prompt_id: str, division: str) -> None:
+    @functools.cached_property
+    def _results(self) -> LRU[tuple[str, str], None]:
+        """Each key has a division and the name of a file. Hold the lock."""
+        return FILE.read(_parse) or LRU(MAX_RESULTS)
+
+    def note_division(self, prompt_id: str, samplings: list[str], division: str) -> None:
         with self._lock:
-            self._by_prompt[prompt_id] = division
+            self._by_sampling.update(dict.fromkeys(samplings, division))
+        self.note_prompt(prompt_id, samplings)
+
+    def note_prompt(self, prompt_id: str, samplings: list[str]) -> None:
+        """A prompt that continues a divided one, such as an upscale, may get that one's cached latent."""
+        with self._lock:
+            if found := set(filter(None, map(self._by_sampling.use, samplings))):
+                self._running[prompt_id] = found | self._running.get(prompt_id, set())
+
+    def store_results(self) -> None:
+        """Stores the names of the files of the noted prompts that have ended."""
+        history = built_in.read_history() if self._running else []
+        with self._lock:
+            ended = [entry for entry in history if entry["prompt"][1] in self._running]
+            for entry in ended:
+                for division in self._running.pop(entry["prompt"][1], ()):
+                    self._results.update({(division, name): None for name in built_in.list_files([entry])})
+            if ended:
+                FILE.write({"results": list(self._results)})
 
     def record_failure(self, gpu: GPU, model: str, division: str, error: float | None) -> None:
         outcome = Outcome(gpu.identity, model, division, "division", False, error, time.time())
@@ -52,9 +84,10 @@ class Divisions:
         open_store().record(outcome)
         with self._lock:
             self._finders.add(gpu.name)
+            self._by_sampling.remove_if(lambda _, each: each == division)  # The next prompt evicts their latents.
         log.warning("distorch: %s See the distorch tab.", status.describe_outcome(outcome))
-        for line in self.describe_images(gpu):  # A report keeps the warnings, and a file's name may quote a prompt.
-            log.info("distorch: %s", line)
+        if names := self._list_results(gpu):  # A report keeps the warnings, and a file's name may quote a prompt.
+            log.info("distorch: %s", SENTENCE.format(names=", ".join(names)))
 
     def take_finders(self) -> set[str]:
         """Returns the GPUs whose checks have found a wrong division since the previous call."""
@@ -64,9 +97,18 @@ class Divisions:
 
     def describe_images(self, gpu: GPU) -> list[str]:
         """Returns a sentence that names the images of the wrong divisions that a GPU has found, if there are any."""
+        names = self._list_results(gpu)
+        return [SENTENCE.format(names=built_in.join_images(names))] if names else []
+
+    def _list_results(self, gpu: GPU) -> list[str]:
         if not (failed := {each.revision for each in _list_failures(gpu)}):
             return []
+        self.store_results()
         with self._lock:
-            ids = {prompt_id for prompt_id, division in self._by_prompt.items() if division in failed}
-        names = built_in.list_files(each for each in built_in.read_history() if each["prompt"][1] in ids)
-        return [f"These divided results may be wrong: {built_in.join_images(names)}."] if names else []
+            return list(dict.fromkeys(name for division, name in self._results if division in failed))
+
+
+def _parse(content: Any) -> LRU[tuple[str, str], None]:
+    results: LRU[tuple[str, str], None] = LRU(MAX_RESULTS)
+    results.update({(str(division), str(name)): None for division, name in content["results"]})
+    return results

@@ -263,6 +263,7 @@ class Hooks:
         self._follow_offered_files(call.executor, dispatcher.find_item(entry))
         route = self._choose_route(call.executor, dispatcher.find_item(entry))
         item = dispatcher.find_item(entry, is_shared=route.place == TOGETHER)
+        dispatcher.checks.note_prompt(item)
         dispatcher.post(events.PromptBegan(item, len(dispatcher.queue.queue), route))
         dispatcher.start()
         reruns = dispatcher.query(lambda state: state.switch.find_reruns(item.plan))

@@ -26,6 +26,7 @@ RESULT_FILES = (
     "distorch-gpu-times.json",
     "distorch-samplings.json",
     "distorch-trials.json",
+    "distorch-divided.json",
     "distorch-remote-files.json",
     "distorch-offered-files.json",
     "distorch-model-digests.json",

@@ -42,6 +42,9 @@ class Checks(Protocol):
     def note_workflow(self, item: Queued, teams: Teams = ()) -> bool:
         """Is called before ComfyUI's own models compute a prompt. Returns whether a GPU is due for its spot check."""
 
+    def note_prompt(self, item: Queued) -> None:
+        """Is called at each prompt's turn, because its images may stem from an earlier prompt's divided steps."""
+
     def note_division(self, item: Queued) -> None:
         """Is called at a sampler's first divided step, so that a failed check can name that prompt's images."""
 

@@ -390,9 +390,48 @@ class Divisions(WithChecker):
         self.find_wrong()
         self.assertEqual(self.describe()["lines"][-1], "These divided results may be wrong: first.png, later.png.")
 
+    def end_prompts(self, *names):
+        """Lets ComfyUI's history have only these prompts, each with one image."""
+        outputs = ({"save": {"images": [{"filename": f"{name}.png"}]}} for name in names)
+        history = [{"prompt": (0, name), "outputs": each} for name, each in zip(names, outputs)]
+        self.enterContext(mock.patch.object(built_in, "read_history", return_value=history))
+        self.tick()
+
+    def make_named_item(self, name, **nodes):
+        return dataclasses.replace(self.make_item(self.prompt(0, **add_lora(1.0), **nodes)), id=name)
+
+    def test_a_failure_names_the_images_from_before_a_restart(self):
+        self.checker.note_division(self.make_named_item("earlier"))
+        self.end_prompts("earlier")
+        self.checker._divisions = divisions.Divisions()
+        self.end_prompts()
+        self.find_wrong()
+        self.assertEqual(self.describe()["lines"][-1], "These divided results may be wrong: earlier.png.")
+
+    def test_a_failure_names_the_images_that_stem_from_a_cached_divided_latent(self):
+        self.checker.note_division(self.make_named_item("first"))
+        self.checker.note_prompt(self.make_named_item("again", save=node("SaveImage", images=["decode", 0])))
+        self.checker.note_prompt(dataclasses.replace(self.make_item(self.prompt(0, **add_lora(0.7))), id="whole"))
+        self.end_prompts("first", "again", "whole")
+        self.find_wrong()
+        self.checker.note_prompt(self.make_named_item("repeated"))
+        self.end_prompts("repeated")
+        self.assertEqual(self.describe()["lines"][-1], "These divided results may be wrong: first.png, again.png.")
+
+    def test_the_log_names_the_images_that_the_tab_only_counts(self):
+        names = [str(number) for number in range(built_in.MAX_NAMED_IMAGES + 1)]
+        for name in names:
+            self.checker.note_division(self.make_named_item(name))
+            self.end_prompts(name)
+        self.divide()
+        with self.assertLogs(divisions.log, "INFO") as logs:
+            self.answer(1.4)
+        self.assertTrue(self.describe()["lines"][-1].endswith(f"{names[-2]}.png and 1 more."))
+        self.assertIn(f"{names[-1]}.png.", "".join(logs.output))
+
     def test_a_pass_holds_for_one_team_and_class_of_size(self):
-        def needs_check(*partners, side=1024, **inputs):
-            if is_due := self.divide(*partners, more=self.make_latent(side, **inputs)):
+        def needs_check(*partners, side=1024, group_count=1, **inputs):
+            if is_due := self.divide(*partners, group_count=group_count, more=self.make_latent(side, **inputs)):
                 self.answer()
             return is_due
 
