@@ -106,11 +106,10 @@ class Checker:
     def explain_wrong_division(self, item: Queued) -> str:
         return divisions.CLAUSE if divisions.has_failed(self._household.gpus, _identify_division(item)) else ""
 
-    def find_block_limit(self, team: Team, patcher: Any, options: dict[str, Any]) -> float:
+    def find_block_limit(self, unequal_fraction: float, patcher: Any, options: dict[str, Any]) -> float:
         """A partner has ComfyUI's flags, but may choose other types and kernels. That changes only its own tokens."""
         arithmetic = model_changes.describe_arithmetic(patcher, options)._replace(is_bf16=True)
-        percent = sum(partner.percent for partner in team.partners if not partner.is_equal)
-        return rounding.find_limit(1, arithmetic, arithmetic) * math.sqrt(percent / 100)
+        return rounding.find_limit(1, arithmetic, arithmetic) * math.sqrt(unequal_fraction)
 
     def describe_model(self, patcher: Any, conditions: list[Any], options: dict[str, Any]) -> OwnModel:
         return self.histories.describe(patcher, conditions, options)

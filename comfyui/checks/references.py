@@ -50,7 +50,7 @@ def describe_patches(item: Queued) -> str:
 
 
 def describe_division(item: Queued, teams: Teams) -> str:
-    """Returns a digest of each team's GPUs, and of those facts of its size that choose other rules or kernels.
+    """Returns a digest of each team's groups, and of those facts of its size that choose other rules or kernels.
 
     A number of pixels counts by its power of two. The block check covers each exact size and each share.
     """
@@ -58,6 +58,6 @@ def describe_division(item: Queued, teams: Teams) -> str:
     for sampler, team in teams:
         size = sizes.find_forward_size(item.prompt, sampler)
         pixel_count = size.width * size.height * max(1, size.frames)
-        gpus = [partner.key for partner in team.partners]
-        described.append(graph.digest([gpus, pixel_count.bit_length(), size.frames > 1, size.images > 1]))
+        groups = [team.group_count, *(partner.key for partner in team.partners)]
+        described.append(graph.digest([groups, pixel_count.bit_length(), size.frames > 1, size.images > 1]))
     return graph.digest([sorted(described), item.plan.forwards_per_step > 1])

@@ -111,6 +111,15 @@ class PartnerLink:
 
     def receive(self, saved_seconds: float, waited_seconds: float) -> list[torch.Tensor]:
         """Returns the outputs of the worker's answer. The seconds are those of events.RowsMissing, before this call."""
+        answer = self.receive_answer(saved_seconds, waited_seconds)
+        with self._reading():
+            return list(answer["outputs"])
+
+    def has_answered(self, max_seconds: float = 0.0) -> bool:
+        return self._poll(max_seconds) is not None
+
+    def receive_answer(self, saved_seconds: float, waited_seconds: float) -> steps.Answer:
+        """Is like receive, but returns the whole answer."""
         start = time.perf_counter()
         seconds = 0.0
         while (answer := self._poll(seconds)) is None:
@@ -121,7 +130,7 @@ class PartnerLink:
             self._variables = decoded["observed"] and decoded["observed"]["variables"]
             if decoded["observed"] is not None:
                 self._compare_observed(decoded["observed"])
-            return list(decoded["outputs"])
+            return decoded
 
     def list_read_variables(self) -> dict[str, str]:
         """Returns the digests of the variables that the latest Trial has read. It must have written none.

@@ -23,8 +23,8 @@ from ..scheduler.reasons import Reason
 from ..shared_forward import patches, row_proofs, state, steps
 from ..shared_forward.row_proofs import RowProof
 from .partner_link import Partners
-from .shared_rows import Part, SharedRows
-from .shared_steps import Outputs, Step
+from .shared_rows import SharedRows
+from .shared_steps import Outputs, Part, Step
 
 log = logging.getLogger("distorch")
 

@@ -6,60 +6,14 @@
 from __future__ import annotations
 
 import time
-from typing import Any, NamedTuple
 
 import torch
 
 from ..gain import wording
-from ..scheduler.placement.division import Division, divide
-from ..scheduler.placement.routes import MIN_SHARED_SPEEDUP
 from ..scheduler.reasons import Reason
 from ..shared_forward import steps
-from ..split_model.sampling import rows
 from .partner_link import Partners, Unusable
-from .shared_steps import Outputs, SharedSampling, Step
-
-
-class Part(NamedTuple):
-    """The rows of a step that one GPU computes."""
-
-    conditions: list[int]  # Indexes into the step's lists of conditions.
-    images: slice
-
-    def select(self, listed: list[Any]) -> list[Any]:
-        return [each if index in self.conditions else None for index, each in enumerate(listed)]
-
-    def describe(self, step: Step) -> steps.Rows:
-        images = self.images
-        return steps.Rows(conditions=self.select(step.names), x=step.x[images], timestep=step.timestep[images])
-
-    def count_rows(self, x: torch.Tensor) -> int:
-        return len(self.conditions) * len(x[self.images])
-
-
-def divide_step(
-    model: Any, conds: list[Any], images: int, percent: int, divides_batch: bool = True
-) -> tuple[Part, Part] | None:
-    """Returns ComfyUI's part and the partner's, or None if no division is worth it."""
-    given = [index for index, listed in enumerate(conds) if listed]
-    by_images = divide(images, percent) if divides_batch and rows.are_uniform(conds) else Division(0, 1.0)
-    by_conditions = Division(0, 1.0) if rows.depend_on_padding(model, conds) else divide(len(given), percent)
-    if rows.count_hint_rows(conds) > images:  # ComfyUI may give each condition its own hints.
-        return None
-    if not given or max(by_images.speedup, by_conditions.speedup) < MIN_SHARED_SPEEDUP:
-        return None
-    if by_images.speedup >= by_conditions.speedup:
-        first = images - by_images.other_parts
-        return Part(given, slice(0, first)), Part(given, slice(first, None))
-    first = len(given) - by_conditions.other_parts
-    return Part(given[:first], slice(None)), Part(given[first:], slice(None))
-
-
-def _compute_part(step: Step, part: Part) -> Outputs:
-    outputs = step._replace(
-        conds=part.select(step.conds), x=step.x[part.images], timestep=step.timestep[part.images]
-    ).compute()
-    return [outputs[index] for index in part.conditions]
+from .shared_steps import Outputs, Part, SharedSampling, Step, divide_step, join_parts
 
 
 class SharedRows(SharedSampling):
@@ -78,11 +32,7 @@ class SharedRows(SharedSampling):
         if not self._keeps_rounding and not self._try(self._links[0].join):
             self.has_whole_steps = True
             return step.compute()
-        outputs = [torch.zeros_like(step.x) for _ in step.conds]
-        for part, computed in zip(parts, self._compute_parts(step, *parts)):
-            for index, output in zip(part.conditions, computed):
-                outputs[index][part.images] = output
-        return outputs
+        return join_parts(step, parts, self._compute_parts(step, *parts))
 
     def _compute_parts(self, step: Step, own: Part, other: Part) -> tuple[Outputs, Outputs]:
         self.is_divided = True
@@ -91,7 +41,7 @@ class SharedRows(SharedSampling):
         sent = other.describe(step)
         is_sent = self._try(lambda: self._send(sent))
         start = time.perf_counter()
-        own_outputs = _compute_part(step, own)
+        own_outputs = own.compute(step)
         other_outputs = None
         whole_seconds = 0.0
         if is_sent:
@@ -103,7 +53,7 @@ class SharedRows(SharedSampling):
         shares = {wording.THIS_GPU: own.count_rows(x)}
         if other_outputs is None:
             self.has_replaced_partner = True
-            other_outputs = _compute_part(step, other)
+            other_outputs = other.compute(step)
             shares[wording.THIS_GPU] += other.count_rows(x)
         else:
             shares[self._links[0].partner.gpu] = other.count_rows(x)

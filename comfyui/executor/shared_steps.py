@@ -9,7 +9,7 @@ import abc
 import json
 import logging
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 import torch
@@ -19,9 +19,11 @@ from ..cluster.endpoint import state as endpoint_state
 from ..comfy_internals.host import provenance
 from ..comfy_internals.host.call_cache import Call
 from ..node_outputs.calls import first_steps, keys, model_state
-from ..scheduler.placement.division import Team
+from ..scheduler.placement.division import Division, Team, divide
+from ..scheduler.placement.routes import MIN_SHARED_SPEEDUP
 from ..shared_forward import patches, steps
 from ..split_model.forwards.outcome import Outcome
+from ..split_model.sampling import rows
 from .partner_link import Partners, Unusable
 
 log = logging.getLogger("distorch")
@@ -45,6 +47,58 @@ class Step(NamedTuple):
     def compute(self) -> Outputs:
         outputs: Outputs = self.executor(self.model, self.conds, self.x, self.timestep, self.options)
         return outputs
+
+
+class Part(NamedTuple):
+    """The rows of a step that one group computes."""
+
+    conditions: list[int]  # Indexes into the step's lists of conditions.
+    images: slice
+
+    def select(self, listed: list[Any]) -> list[Any]:
+        return [each if index in self.conditions else None for index, each in enumerate(listed)]
+
+    def describe(self, step: Step) -> steps.Rows:
+        images = self.images
+        return steps.Rows(conditions=self.select(step.names), x=step.x[images], timestep=step.timestep[images])
+
+    def narrow(self, step: Step) -> Step:
+        return step._replace(conds=self.select(step.conds), x=step.x[self.images], timestep=step.timestep[self.images])
+
+    def compute(self, step: Step) -> Outputs:
+        """Returns one output for each of its conditions."""
+        outputs = self.narrow(step).compute()
+        return [outputs[index] for index in self.conditions]
+
+    def count_rows(self, x: torch.Tensor) -> int:
+        return len(self.conditions) * len(x[self.images])
+
+
+def divide_step(
+    model: Any, conds: list[Any], images: int, percent: int, divides_batch: bool = True
+) -> tuple[Part, Part] | None:
+    """Returns the part of ComfyUI's group and that of the other, which has the percent, or None if they gain little."""
+    given = [index for index, listed in enumerate(conds) if listed]
+    by_images = divide(images, percent) if divides_batch and rows.are_uniform(conds) else Division(0, 1.0)
+    by_conditions = Division(0, 1.0) if rows.depend_on_padding(model, conds) else divide(len(given), percent)
+    if rows.count_hint_rows(conds) > images:  # ComfyUI may give each condition its own hints.
+        return None
+    if not given or max(by_images.speedup, by_conditions.speedup) < MIN_SHARED_SPEEDUP:
+        return None
+    if by_images.speedup >= by_conditions.speedup:
+        first = images - by_images.other_parts
+        return Part(given, slice(0, first)), Part(given, slice(first, None))
+    first = len(given) - by_conditions.other_parts
+    return Part(given[:first], slice(None)), Part(given[first:], slice(None))
+
+
+def join_parts(step: Step, parts: Sequence[Part], computed: Sequence[Outputs]) -> Outputs:
+    """Returns the outputs of a whole step, given those of each part."""
+    outputs = [torch.zeros_like(step.x) for _ in step.conds]
+    for part, listed in zip(parts, computed, strict=True):
+        for index, output in zip(part.conditions, listed, strict=True):
+            outputs[index][part.images] = output
+    return outputs
 
 
 class SharedSampling(abc.ABC):
@@ -149,7 +203,7 @@ class SharedSampling(abc.ABC):
         is_covered = is_covered and _identify_conditions(self._guider.conds) == self._conditions
         return self._compute(step) if is_covered and self._is_unchanged() else step.compute()
 
-    def _record_step(self, shares: Mapping[str, int], start: float, whole_seconds: float = 0.0) -> None:
+    def _record_step(self, shares: Mapping[str, float], start: float, whole_seconds: float = 0.0) -> None:
         """shares has each GPU's part. start is by time.perf_counter. whole_seconds estimates ComfyUI's time alone."""
         listed = [{"node_name": name, "share": share} for name, share in shares.items()]
         seconds = time.perf_counter() - start

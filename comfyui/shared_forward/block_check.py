@@ -83,7 +83,7 @@ def _make_repeatable(block: object, forward: Callable[..., Any]) -> Callable[...
 
 
 class BlockCheck:
-    """It follows one step in each member. Only ComfyUI, which has rank 0, computes whole blocks and judges."""
+    """It follows one step in each member. Only the group's leader, with rank 0, computes whole blocks and judges."""
 
     def __init__(self, kinds: Sequence[int], max_error: float = MAX_ERROR) -> None:
         """kinds has ComfyUI's result of number_kinds."""

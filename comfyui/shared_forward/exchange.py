@@ -214,3 +214,16 @@ class Exchange:
             sleep_seconds = min(max(SLEEP_FRACTION * seconds, MIN_SLEEP_SECONDS), MAX_SLEEP_SECONDS)
             time.sleep(0 if seconds < SPIN_SECONDS else sleep_seconds)
         self.waited_seconds[rank] += time.perf_counter() - start
+
+
+class Progress:
+    """Reads how far each member has come. ComfyUI needs that for a group to which it does not belong."""
+
+    def __init__(self, address: Address) -> None:
+        """The members must have opened their exchanges."""
+        words = memoryview(_open_memory(address["name"], STATUS_BYTES)).cast("Q")
+        self._sequences = words[SEQUENCE::LINE_WORDS][: address["members"]]
+
+    def count_signals(self) -> list[int]:
+        """A member that waits has signalled more often than the one for which it waits."""
+        return self._sequences.tolist()

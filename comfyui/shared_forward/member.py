@@ -32,6 +32,7 @@ class Member:
 
     def __init__(self, patcher: Any, exchange: Exchange, shares: Sequence[int]) -> None:
         """Raises Refused if this GPU cannot compute a part of the tokens, although ComfyUI's can."""
+        self.is_leader = exchange.rank == 0  # It judges the block check, and provides its group's outputs.
         self.value_count = 0  # Of the tensors that the latest step has divided. Its time is about proportional.
         self.undivided_seconds = 0.0  # Of the latest step, before each forward's first divided block.
         self._undivided_since: float | None = None  # It is None from that block until the forward's end.

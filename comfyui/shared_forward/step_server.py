@@ -20,12 +20,14 @@ from ..node_outputs.outputs.replaced_code import ReplacedCode
 from ..node_outputs.outputs.unused_code import UnusedCode
 from ..node_outputs.variables.watch import VariableWatch
 from . import samplings, steps
-from .block_check import BlockCheck
+from .block_check import BlockCheck, TooSlow
 from .exchange import Exchange, MemberLost
 from .member import Member
 from .models import Models
+from .tokens import Refused
 
-Compute = Callable[[Any], list[torch.Tensor]]  # It takes steps.Rows.
+Compute = Callable[[steps.Rows], list[torch.Tensor]]  # Its outputs are on the GPU.
+Respond = Callable[[Any], steps.Answer]  # It takes a message with a step.
 
 
 class StepServer:
@@ -70,7 +72,7 @@ class StepServer:
     ) -> torch.Tensor:
         """Takes the place of a sampler. It returns when the next sampling arrives."""
 
-        def compute_on_gpu(rows: steps.Rows) -> list[torch.Tensor]:
+        def compute(rows: steps.Rows) -> list[torch.Tensor]:
             conds = [None if name is None else guider.conds[name] for name in rows["conditions"]]
             x = rows["x"].to(noise.device)
             timestep = rows["timestep"].to(noise.device)
@@ -79,58 +81,77 @@ class StepServer:
             )
             return [output for output, listed in zip(outputs, conds) if listed is not None]
 
-        def compute_rows(message: Any) -> list[torch.Tensor]:
-            return [output.cpu() for rows in message.get("parts", [message]) for output in compute_on_gpu(rows)]
+        members: dict[str, Member] = {}  # By TokenStep.group.
 
-        compute: Compute = compute_rows
+        def respond(message: Any) -> steps.Answer:
+            if "group" in message:
+                return _compute_tokens(members[message["group"]], compute, message)
+            outputs = [output.cpu() for rows in message.get("parts", [message]) for output in compute(rows)]
+            return steps.Answer(outputs=outputs, observed=None)
+
         if self._warms_up:  # Dynamic VRAM loads the weights in the first forward, for which no step should wait.
             self._warms_up = False
-            compute({"conditions": list(guider.conds)[:1], "x": noise, "timestep": sigmas[0].expand(len(noise))})
+            respond({"conditions": list(guider.conds)[:1], "x": noise, "timestep": sigmas[0].expand(len(noise))})
         self._message = self._exchange(steps.Greeting(identity=self._models.identity, runtime=steps.describe_runtime()))
         with contextlib.ExitStack() as stack:
-            if "address" in self._message and not self._is_guest:
-                compute = _accept(self._message, guider.model_patcher, compute_on_gpu, stack)
-                self._message = self._exchange(steps.Answer(outputs=[], observed=None))
             is_first = True
             while "arguments" not in self._message:
-                self._message = self._exchange(self._answer(compute, is_first or "parts" in self._message))
-                is_first = False
+                if "address" in self._message and not self._is_guest:
+                    members[self._message["address"]["name"]] = _accept(self._message, guider.model_patcher, stack)
+                    answer = steps.Answer(outputs=[], observed=None)
+                else:
+                    answer = self._answer(respond, is_first or "parts" in self._message)
+                    is_first = False
+                self._message = self._exchange(answer)
         return noise
 
-    def _answer(self, compute: Compute, is_observed: bool) -> steps.Answer:
-        answer = self._observe(compute) if is_observed else steps.Answer(outputs=compute(self._message), observed=None)
+    def _answer(self, respond: Respond, is_observed: bool) -> steps.Answer:
+        answer = self._observe(respond) if is_observed else respond(self._message)
         self._check()
         results.check_finite(answer["outputs"])
         return answer
 
-    def _observe(self, compute: Compute) -> steps.Answer:
+    def _observe(self, respond: Respond) -> steps.Answer:
         with self._variables.watching(None, ()) as observation:
-            outputs = compute(self._message)
+            answer = respond(self._message)
         if observation.obstacle:
             raise MustStay(observation.obstacle)
-        observed = steps.Observed(
+        answer["observed"] = steps.Observed(
             variables=observation.usage,
             code=self._code.describe(),
             unused_code=self._unused.list_unused(),
             files=self._read_files(),
         )
-        return steps.Answer(outputs=outputs, observed=observed)
+        return answer
 
 
-def _accept(invitation: steps.Invitation, patcher: Any, compute: Compute, stack: contextlib.ExitStack) -> Compute:
-    """Opens the exchange until the stack ends. Returns a function that computes this member's tokens of a step."""
+def _accept(invitation: steps.Invitation, patcher: Any, stack: contextlib.ExitStack) -> Member:
+    """Opens a group's exchange until the stack ends."""
 
     def check_cancelled(*_: Any) -> None:
         comfy.model_management.throw_exception_if_processing_interrupted()
 
     exchange = Exchange(invitation["address"], invitation["rank"], patcher.load_device, check_cancelled)
     stack.callback(exchange.close)
-    member = Member(patcher, exchange, invitation["shares"])
+    return Member(patcher, exchange, invitation["shares"])
 
-    def compute_tokens(step: steps.TokenStep) -> list[torch.Tensor]:
-        check = BlockCheck(step["block_kinds"]) if step["block_kinds"] else None
-        with contextlib.suppress(MemberLost), member.dividing(step["free_bytes"], check):  # ComfyUI notices that too.
-            compute(step)
-        return []
 
-    return compute_tokens
+def _compute_tokens(member: Member, compute: Compute, step: steps.TokenStep) -> steps.TokenAnswer:
+    """A refusal is an answer instead of a failed job, because the workflow may be its cause."""
+    answer = steps.TokenAnswer(outputs=[], observed=None, value_count=0, refusal="", is_too_slow=False)
+    check = BlockCheck(step["block_kinds"], step["max_error"]) if step["block_kinds"] else None
+    try:
+        with member.dividing(step["free_bytes"], check):
+            outputs = compute(step)
+        if member.is_leader:
+            if check is not None and member.value_count:
+                check.judge()
+            answer["outputs"] = [output.cpu() for output in outputs]
+        answer["value_count"] = member.value_count
+    except Refused as error:
+        answer["refusal"] = str(error)
+    except TooSlow:
+        answer["is_too_slow"] = True
+    except MemberLost:  # ComfyUI notices that too.
+        pass
+    return answer

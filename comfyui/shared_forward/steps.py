@@ -29,10 +29,10 @@ class Greeting(TypedDict):
 
 
 class Invitation(TypedDict):
-    """It precedes the steps that are divided by tokens. The child opens the exchange, and sends an empty Answer."""
+    """It precedes a group's first TokenStep. The child opens that group's exchange, and sends an empty Answer."""
 
     address: Address
-    rank: int
+    rank: int  # In the group. Its leader has rank 0.
     shares: list[int]
 
 
@@ -51,10 +51,12 @@ class Trial(TypedDict):
 
 
 class TokenStep(Rows):
-    """A call that all members make. Its Answer has no outputs, because ComfyUI has gathered them."""
+    """A call that all members of a group make. The child replies with a TokenAnswer."""
 
+    group: str  # The name in its Invitation's address.
     free_bytes: int  # See Member.dividing.
     block_kinds: list[int]  # They are empty unless this step has the block check.
+    max_error: float  # Of that check.
 
 
 class Observed(TypedDict):
@@ -69,6 +71,14 @@ class Observed(TypedDict):
 class Answer(TypedDict):
     outputs: list[torch.Tensor]  # One for each named condition.
     observed: Observed | None  # Only the answers to the first step and to a Trial have it.
+
+
+class TokenAnswer(Answer):
+    """Only a group's leader has outputs, and only if each member has finished the step."""
+
+    value_count: int  # See Member.value_count.
+    refusal: str  # The text of Refused, or "".
+    is_too_slow: bool  # The block check has raised TooSlow.
 
 
 class _Sampler(NamedTuple):

@@ -9,7 +9,6 @@ from collections.abc import Collection, Container, Sequence
 from typing import Any, Protocol
 
 from ..scheduler.gpus import GPU, Household
-from ..scheduler.placement.division import Team
 from ..scheduler.queued import Queued
 from ..scheduler.workers.job import Job, Reference, Teams
 from .processes.repeats import Repeat
@@ -54,8 +53,8 @@ class Checks(Protocol):
     def explain_wrong_division(self, item: Queued) -> str:
         """Returns a clause if a spot check has found a prompt's division by tokens wrong, or ""."""
 
-    def find_block_limit(self, team: Team, patcher: Any, options: dict[str, Any]) -> float:
-        """Returns the largest relative L2 error that rounding explains in one block of a team with unequal GPUs."""
+    def find_block_limit(self, unequal_fraction: float, patcher: Any, options: dict[str, Any]) -> float:
+        """Returns the largest relative L2 error that rounding explains in one block. See Team.find_unequal_fraction."""
 
     def describe_model(self, patcher: Any, conditions: list[Any], options: dict[str, Any]) -> object:
         """Returns what conclude must know about ComfyUI's MODEL. It is called during a reference's first forward."""

@@ -5,8 +5,11 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
+
+T = TypeVar("T")
 
 MAX_PARTNERS = 3
 MIN_TOKENS = 1024  # A forward with fewer tokens is not divided by tokens.
@@ -28,10 +31,17 @@ class Partner(NamedTuple):
 
 
 class Team(NamedTuple):
-    """The partners of a sampling. Rows have one partner. Tokens have up to MAX_PARTNERS, all in ComfyUI's PC."""
+    """The partners of a sampling. ComfyUI and they are its members, which form one or two groups of equal size.
 
-    partners: tuple[Partner, ...]
-    divides_tokens: bool = False
+    Two groups divide the rows of a step. The members of a group divide its rows by tokens, and are in ComfyUI's PC.
+    """
+
+    partners: tuple[Partner, ...]  # Those of ComfyUI's group are first.
+    group_count: int = 2
+
+    @property
+    def divides_tokens(self) -> bool:
+        return 1 + len(self.partners) > self.group_count
 
     @property
     def is_equal(self) -> bool:
@@ -50,6 +60,24 @@ class Team(NamedTuple):
 
     def list_gpus(self) -> list[str]:
         return [partner.gpu for partner in self.partners]
+
+    def list_groups(self) -> list[Sequence[int]]:
+        """Returns the members of each group. ComfyUI is member 0."""
+        return split_groups(range(1 + len(self.partners)), self.group_count)
+
+    def sum_shares(self, members: Sequence[int]) -> int:
+        return sum(self.list_shares()[member] for member in members)
+
+    def find_unequal_fraction(self, group: Sequence[int]) -> float:
+        """Returns the fraction of a group's tokens that may round differently than in its first member."""
+        is_equal = (True, *(partner.is_equal for partner in self.partners))
+        unequal = [member for member in group[1:] if not (is_equal[group[0]] and is_equal[member])]
+        return self.sum_shares(unequal) / self.sum_shares(group)
+
+
+def split_groups(members: Sequence[T], count: int) -> list[Sequence[T]]:
+    size = len(members) // count
+    return [members[start : start + size] for start in range(0, len(members), size)]
 
 
 class Division(NamedTuple):
@@ -82,3 +110,22 @@ def forecast_forward(whole_seconds: float, slowdowns: Sequence[float], slot_rate
     exchange_seconds = 2 * (1 - min(shares)) * (EXCHANGE_SECONDS + EXCHANGE_FRACTION * min(seconds))
     exchange_seconds *= FITTED_SLOT_RATE / min([FITTED_SLOT_RATE, *filter(None, slot_rates)])
     return max(share * each for share, each in zip(shares, seconds)) + exchange_seconds
+
+
+def forecast_step(
+    forward_seconds: float, forwards: int, slowdowns: Sequence[float], group_count: int, slot_rates: Sequence[float]
+) -> float:
+    """Returns the seconds of a team's step, or infinity if its forwards are too few for the groups.
+
+    forward_seconds is one forward's time in ComfyUI alone. slot_rates begins with ComfyUI's. See forecast_forward.
+    """
+    groups = split_groups((1.0, *slowdowns), group_count)
+    seconds = [
+        forecast_forward(forward_seconds * first, [each / first for each in others], rates)
+        for (first, *others), rates in zip(groups, split_groups(slot_rates, group_count))
+    ]
+    if group_count == 1:
+        return forwards * seconds[0]
+    percent = sum(share_tokens(slowdowns)[-len(groups[1]) :])
+    other_count = divide(forwards, percent).other_parts
+    return max((forwards - other_count) * seconds[0], other_count * seconds[1]) if other_count else math.inf

@@ -27,7 +27,7 @@ DIGEST_CHARACTERS = 16
 # ComfyUI has shared its steps. The groups are the partner's percent, = for an equal GPU or / for another, and its key.
 PARTNER_KEY = re.compile(r"\+([1-9][0-9]?)([=/])(.+)", re.DOTALL)
 PARTNER_NAME = f"{name_place(HERE)} with "
-# The key of a team that has divided tokens begins with this mark. Then it has one line of PARTNER_KEY for each partner.
+# The key of a team that divides tokens has this mark for each group, and then a line of PARTNER_KEY for each partner.
 TOKENS_MARK = "#"
 NAME_SEPARATOR = " and "
 STAMP_KEY = "distorch_samplings"  # It is a key in the field extra of a saved workflow.
@@ -62,15 +62,22 @@ def make_origin(household: Household, place: str, engine: Engine) -> Origin:
 
 def make_shared_origin(team: Team) -> Origin:
     lines = (f"+{partner.percent}{'=' if partner.is_equal else '/'}{partner.key}" for partner in team.partners)
-    key = (TOKENS_MARK if team.divides_tokens else "") + "\n".join(lines)
+    key = (TOKENS_MARK * team.group_count if team.divides_tokens else "") + "\n".join(lines)
     return Origin(key, PARTNER_NAME + NAME_SEPARATOR.join(team.list_gpus()), Engine.COMFYUI)
 
 
 def _match_partners(origin: Origin) -> list[re.Match[str]]:
     """Returns nothing unless the key is that of a valid team. It comes from a file."""
-    lines = origin.key[1:].split("\n") if origin.key.startswith(TOKENS_MARK) else [origin.key]
+    marks = _count_marks(origin)
+    lines = origin.key[marks:].split("\n") if marks else [origin.key]
     matches = [match for line in lines if (match := PARTNER_KEY.fullmatch(line))]
-    return matches if len(matches) == len(lines) and sum(int(match[1]) for match in matches) < 100 else []
+    has_groups = marks < 2 or (marks, len(lines)) == (2, 3)
+    is_valid = has_groups and len(matches) == len(lines) and sum(int(match[1]) for match in matches) < 100
+    return matches if is_valid else []
+
+
+def _count_marks(origin: Origin) -> int:
+    return len(origin.key) - len(origin.key.lstrip(TOKENS_MARK))
 
 
 def read_team(household: Household, origin: Origin) -> Team | None:
@@ -82,7 +89,7 @@ def read_team(household: Household, origin: Origin) -> Team | None:
         stored_name = next(names, match[3])
         gpu = household.look_up(match[3])
         partners.append(Partner(gpu.name if gpu else stored_name, match[3], int(match[1]), match[2] == "="))
-    return Team(tuple(partners), origin.key.startswith(TOKENS_MARK)) if partners else None
+    return Team(tuple(partners), _count_marks(origin) or 2) if partners else None
 
 
 def remove_team(origin: Origin) -> Origin:

@@ -1,11 +1,11 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Chooses the GPUs that share the steps of a single prompt with ComfyUI, and whether they divide rows or tokens."""
+"""Chooses the GPUs that share the steps of a single prompt with ComfyUI, and the groups that they form."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 from ...prompts.plan import Plan
 from ...sentences import join_gpus
@@ -68,9 +68,10 @@ def _make_partner(state: State, gpu: GPU, percent: int) -> Partner:
 
 def _share_rows(state: State, plan: Plan, gpu: GPU, here: Timing) -> Sharing | None:
     """An equal GPU loads the models while ComfyUI does. The first step would wait for an unequal one."""
-    if (timing := route_times.time_rows(state, plan, gpu.name, here)) is None:
+    slowdown = state.forecast.slowdown(plan, gpu.name)
+    if (timing := route_times.time_team(state, plan, [gpu], [slowdown], 2, here)) is None:
         return None
-    partner = _make_partner(state, gpu, min(99, max(1, round(100 / (1 + state.forecast.slowdown(plan, gpu.name))))))
+    partner = _make_partner(state, gpu, min(99, max(1, round(100 / (1 + slowdown)))))
     has_models = route_times.find_change(state, plan, gpu.name, Engine.COMFYUI) is not Change.FILES
     is_ready = _has_ready_child(state, gpu.name) and (partner.is_equal or has_models)
     return Sharing(Team((partner,)), timing, "" if is_ready else gpu.name)
@@ -82,15 +83,30 @@ def _share_tokens(state: State, plan: Plan, gpus: list[GPU], here: Timing) -> Sh
     gpus = sorted(gpus, key=lambda gpu: (slowdowns[gpu.name], gpu.name))[:MAX_PARTNERS]
     best: Sharing | None = None
     for count in range(1, len(gpus) + 1):
-        chosen = [slowdowns[gpu.name] for gpu in gpus[:count]]
-        timing = route_times.time_tokens(state, plan, gpus[:count], chosen, here)
-        if timing is None or best is not None and best.timing.seconds < MIN_FURTHER_SPEEDUP * timing.seconds:
-            continue
-        partners = (_make_partner(state, gpu, percent) for gpu, percent in zip(gpus, division.share_tokens(chosen)))
-        best = Sharing(Team(tuple(sorted(partners)), divides_tokens=True), timing)
+        found = (_time_groups(state, plan, *each, slowdowns, here) for each in _list_groupings(gpus[:count]))
+        fastest = min(filter(None, found), key=_rank, default=None)
+        if fastest and (best is None or best.timing.seconds >= MIN_FURTHER_SPEEDUP * fastest.timing.seconds):
+            best = fastest
     if best is None or is_worth_sharing(here.seconds, best.timing.seconds + route_times.CHILD_START_SECONDS):
         return best  # Such a prompt starts its children.
     return best._replace(cold_gpu=next((gpu for gpu in best.team.list_gpus() if not _can_load(state, plan, gpu)), ""))
+
+
+def _list_groupings(gpus: list[GPU]) -> Iterator[tuple[list[GPU], int]]:
+    """Yields the partners in the order of a Team, with its number of groups. Four members can form two pairs."""
+    gpus = sorted(gpus, key=lambda gpu: gpu.name)
+    yield gpus, 1
+    for own in gpus if len(gpus) == 3 else ():
+        yield [own, *(gpu for gpu in gpus if gpu is not own)], 2
+
+
+def _time_groups(
+    state: State, plan: Plan, gpus: list[GPU], group_count: int, slowdowns: Mapping[str, float], here: Timing
+) -> Sharing | None:
+    chosen = [slowdowns[gpu.name] for gpu in gpus]
+    timing = route_times.time_team(state, plan, gpus, chosen, group_count, here)
+    partners = (_make_partner(state, gpu, percent) for gpu, percent in zip(gpus, division.share_tokens(chosen)))
+    return None if timing is None else Sharing(Team(tuple(partners), group_count), timing)
 
 
 def _find_slowdown(state: State, plan: Plan, gpu: GPU) -> float:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from ...lru import LRU
@@ -328,10 +328,6 @@ class Forecast:
         there = self.correct_estimate(plan, gpu)
         here = there and self.correct_estimate(plan, HERE)
         return there / here if here else self._find(gpu, ANY_WORK, SLOWDOWN) or 1.0
-
-    def shared_speedup(self, plan: Plan, parts: int, gpus: Iterable[str]) -> float:
-        """Returns how much faster equal parts, such as forwards or tiles, are if other GPUs share them with ComfyUI."""
-        return forecast_shared_speedup(parts, [self.slowdown(plan, gpu) for gpu in gpus])
 
     def correct_estimate(self, plan: Plan, place: str) -> float:
         """Returns the coordinator's seconds for a prompt, corrected by measurements, or 0 without an estimate."""

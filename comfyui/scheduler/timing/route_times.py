@@ -251,41 +251,37 @@ def _expect_sampling_seconds(state: State, plan: Plan, here: Timing) -> float:
     return min(here.seconds, state.forecast.sampling_seconds(plan) or math.inf)
 
 
-def time_tokens(
-    state: State, plan: Plan, gpus: Sequence[GPU], slowdowns: Sequence[float], here: Timing
+def time_team(
+    state: State, plan: Plan, gpus: Sequence[GPU], slowdowns: Sequence[float], group_count: int, here: Timing
 ) -> Timing | None:
     """Returns None unless ComfyUI and these partners, with their slowdowns, are clearly faster than each of them alone.
 
-    Until ComfyUI has timed the models, that must also hold with the fastest kernels. A block check that refuses the
-    division would make the prompt slower than in ComfyUI alone.
+    Until ComfyUI has timed the models, a division by tokens must also gain with the fastest kernels. A block check that
+    refuses it would make the prompt slower than in ComfyUI alone. Rows need no such check, so any gain over the partner
+    alone is enough.
     """
     whole_seconds = _expect_sampling_seconds(state, plan, here)
-    forwards = max(1, plan.steps * count_forwards(state, plan))
-    slot_rates = [rate for gpu in gpus for rate in (gpu.slot_rate, gpu.own_slot_rate)]
+    steps = max(1, plan.steps)
+    forwards = max(1, count_forwards(state, plan))
+    slot_rates = [max(gpu.own_slot_rate for gpu in gpus), *(gpu.slot_rate for gpu in gpus)]
 
     def time_divided(seconds: float) -> float:
-        return forwards * division.forecast_forward(seconds / forwards, slowdowns, slot_rates)
+        return steps * division.forecast_step(seconds / steps / forwards, forwards, slowdowns, group_count, slot_rates)
 
-    min_seconds = whole_seconds if _has_timed_kernels(state, plan) else whole_seconds / division.MAX_KERNEL_SPEEDUP
-    if not is_worth_sharing(min_seconds * min(1.0, *slowdowns), time_divided(min_seconds)):
-        return None
-    return Timing(here.seconds - whole_seconds + time_divided(whole_seconds), setup_seconds=here.setup_seconds)
+    divided_seconds = time_divided(whole_seconds)
+    if len(gpus) < group_count:
+        gains = divided_seconds <= min(whole_seconds / MIN_SHARED_SPEEDUP, whole_seconds - MIN_SAVED_SECONDS)
+        gains = gains and divided_seconds < (1 - 1e-9) * whole_seconds * min(slowdowns)
+    else:
+        min_seconds = whole_seconds if _has_timed_kernels(state, plan) else whole_seconds / division.MAX_KERNEL_SPEEDUP
+        gains = is_worth_sharing(min_seconds * min(1.0, *slowdowns), time_divided(min_seconds))
+    return Timing(here.seconds - whole_seconds + divided_seconds, setup_seconds=here.setup_seconds) if gains else None
 
 
 def _has_timed_kernels(state: State, plan: Plan) -> bool:
     """Returns whether ComfyUI's expected time rests on a measurement with a plan's models."""
     has_correction = _find(state, HERE, name_models(plan.models), CORRECTION) is not None
     return has_correction or state.forecast.has_run_at(plan, HERE)
-
-
-def time_rows(state: State, plan: Plan, gpu: str, here: Timing) -> Timing | None:
-    """Returns None unless ComfyUI and a partner are clearly faster than ComfyUI, and faster than that GPU alone."""
-    speedup = state.forecast.shared_speedup(plan, count_forwards(state, plan), [gpu])
-    saved_seconds = _expect_sampling_seconds(state, plan, here) * (1 - 1 / speedup)
-    is_better_alone = speedup * state.forecast.slowdown(plan, gpu) <= 1 + 1e-9  # ComfyUI would get no row.
-    if speedup < MIN_SHARED_SPEEDUP or is_better_alone or saved_seconds < MIN_SAVED_SECONDS:
-        return None
-    return Timing(here.seconds - saved_seconds, setup_seconds=here.setup_seconds)
 
 
 def _count_child_starts(state: State, plan: Plan, place: str, engine: Engine) -> int:

@@ -10,8 +10,8 @@ import torch
 
 from comfyui.executor.loaded_files import LoadedFiles
 from comfyui.executor.reference import ReferenceRecorder
-from comfyui.executor.shared_rows import Part, SharedRows
-from comfyui.executor.shared_steps import Step
+from comfyui.executor.shared_rows import SharedRows
+from comfyui.executor.shared_steps import Part, Step
 from comfyui.executor.ways.shared_forward import SharedForward
 from comfyui.workers.planning import files
 from comfyui.workers.processes.repeats import OwnResult

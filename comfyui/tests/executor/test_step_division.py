@@ -11,9 +11,12 @@ from unittest import mock
 import nodes
 import torch
 
+from comfyui.comfy_internals.host import speed
 from comfyui.executor import shared_steps
 from comfyui.executor.patched_rows import Patch, PatchedRows
-from comfyui.executor.shared_rows import Part, SharedRows, divide_step
+from comfyui.executor.shared_rows import SharedRows
+from comfyui.executor.shared_steps import Part, divide_step
+from comfyui.executor.shared_tokens import SharedTokens
 from comfyui.shared_forward import patches, row_proofs, state
 
 ALL = slice(None)
@@ -43,6 +46,13 @@ def list_suspects(options=(), **attributes):
 
 def make_function(file):
     return types.FunctionType(make_function.__code__.replace(co_filename=file), {})
+
+
+def make_sage_override():
+    """Returns the patch of KJNodes' SageAttention node."""
+    kernel = make_function("nodes.py")
+    kernel.__qualname__ = "get_sage_func.<locals>.attention_sage"
+    return speed.make_overrides(kernel)[1]
 
 
 class Division(unittest.TestCase):
@@ -212,6 +222,44 @@ class Waits(unittest.TestCase):
             self.assertEqual(
                 [0 < call.args[0] <= 4 for call in link.answers_within.call_args_list], [True] * has_joined
             )
+
+
+class Tokens(unittest.TestCase):
+    def setUp(self):
+        self.sampling = SharedTokens(None, mock.Mock(links=[]))
+        self.sampling._dispatcher.checks.explain_wrong_division.return_value = ""
+
+    def find_obstacle(self, options=(), **attributes):
+        model = torch.nn.ModuleDict({"blocks": torch.nn.ModuleList([torch.nn.Identity()])})
+        vars(model.blocks[0]).update(attributes)
+        guider = mock.Mock(model_options={"transformer_options": dict(options)})
+        guider.model_patcher.model.diffusion_model = model
+        return self.sampling.find_obstacle(guider).removeprefix("its forwards cannot be divided by tokens: ")
+
+    def test_an_obstacle_in_the_model_becomes_one_clause(self):
+        self.assertEqual(self.find_obstacle(), "")
+        self.assertEqual(self.find_obstacle(quant_format="nvfp4"), "an NVFP4 layer takes its scale from all tokens")
+        self.assertEqual(self.find_obstacle(**{speed.COMPILED_CALL: print}), "it is compiled")
+
+    def test_only_a_known_dense_attention_kernel_is_divided(self):
+        def sparse_after_the_first_step(kernel, *args):
+            return kernel(*args)
+
+        self.assertEqual(self.find_obstacle({speed.OVERRIDE: make_sage_override()}), "")
+        self.assertIn("may be sparse", self.find_obstacle({speed.OVERRIDE: sparse_after_the_first_step}))
+
+    def test_a_controlnet_a_kernel_and_a_size_need_another_block_check_but_a_text_does_not(self):
+        def describe(condition, side=8, **options):
+            model = mock.Mock(manual_cast_dtype=None, get_dtype=lambda: torch.float32)
+            x = torch.zeros(1, side)
+            step = shared_steps.Step(None, model, [condition], x, x, {"transformer_options": options}, [])
+            return self.sampling._describe_combination(step)
+
+        plain = describe(make_condition())
+        self.assertEqual(describe(make_condition(rows=2)), plain)
+        self.assertNotEqual(describe(make_condition(control=object())), plain)
+        self.assertNotEqual(describe(make_condition(), side=16), plain)
+        self.assertNotEqual(describe(make_condition(), **{speed.OVERRIDE: make_sage_override()}), plain)
 
 
 class Proofs(unittest.TestCase):

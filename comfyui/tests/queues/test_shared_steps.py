@@ -3,6 +3,7 @@
 
 """ComfyUI's own model and a real child share the steps of a single prompt."""
 
+import itertools
 import os
 import signal
 import unittest
@@ -425,6 +426,12 @@ class Tokens(SharedRig):
         latent = node("EmptySD3LatentImage", width=528, height=512, batch_size=1)  # No block check has passed for it.
         self.assert_stays(make_large_prompt(latent=latent), "a divided block was not faster")
 
+    def test_a_packs_patch_leaves_comfyuis_own_result(self):
+        self.addCleanup(self.comfyui.request, "/free", {"free_memory": True})
+        patch = node("RowPatch", model=["model", 0], habit="")
+        prompt = make_large_prompt(patch=patch, sampler=make_sampler(steps=2, model=["patch", 0]))
+        self.assert_stays(prompt, "node patch (RowPatch) may need all parts of a step on one GPU")
+
     def test_too_few_tokens_leave_comfyuis_own_result(self):
         self.assert_stays(make_prompt(), "node sampler (KSampler) samples fewer than 512 × 512 pixels")
 
@@ -505,25 +512,174 @@ class Tokens(SharedRig):
 
 
 class FourGPUs(unittest.TestCase):
+    """ComfyUI and den/cuda:1 are the first pair. den/cuda:2, which is GPU-third, leads the second one."""
+
+    NAMES = ["this GPU", *(f"den/cuda:{index}" for index in (1, 2, 3))]
     list_gpus = Partner.list_gpus
     assert_like_alone = Partner.assert_like_alone
+    assert_stays = Tokens.assert_stays
+    time_steps = Tokens.time_steps
 
-    def test_all_divide_a_guided_batch_and_three_do_so_without_the_last(self):
-        names = ["this GPU", *(f"den/cuda:{index}" for index in (1, 2, 3))]
-        self.rig = Rig(settings=NEW_SETUP, has_two_gpus=True, variables={"RIG_GPU_COUNT": "4"})
-        self.addCleanup(self.rig.close)
-        self.comfyui = self.rig.comfyui
+    @classmethod
+    def setUpClass(cls):
+        cls.rig = Rig(settings=NEW_SETUP, has_two_gpus=True, variables={"RIG_GPU_COUNT": "4"})
+        cls.addClassCleanup(cls.rig.close)
+        cls.comfyui = cls.rig.comfyui
+        cls.widths = itertools.count(544, 16)
+
+    def setUp(self):
+        self.comfyui.request("/probe/restore", {})
         self.comfyui.request("/probe/share-single-images", {"is_on": False})
-        self.comfyui.request("/probe/share-steps", {"is_equal": True, "divides_tokens": True})
-        self.rig.wait_for_status("all GPUs are listed", lambda status: status["other_pcs"] == names[1:])
-        latent = node("EmptySD3LatentImage", width=528, height=512, batch_size=2)
-        for members in (names, names[:3]):
-            prompt = make_guided_prompt(latent=latent)
-            prompt["sampler"]["inputs"]["steps"] = 2
-            result = self.comfyui.run(prompt)
-            self.assertEqual(self.list_gpus(result), members, self.comfyui.read_log())
-            self.assertEqual(result.history["distorch"]["warning"], "")
-            self.assert_like_alone(prompt, result)
-            (key,) = (gpu["key"] for gpu in self.rig.read_status()["gpus"] if gpu["name"] == names[3])
-            self.rig.write_settings({**NEW_SETUP, "distorch.gpus": {key: False}})
-            self.rig.find_pcs()
+        self.share(2)
+        self.rig.wait_for_status("all GPUs are listed", lambda status: status["other_pcs"] == self.NAMES[1:])
+        self.comfyui.request("/distorch/retry", {})
+        self.rig.settle()
+
+    def share(self, group_count, **fields):
+        self.comfyui.request("/probe/share-steps", {"is_equal": True, "group_count": group_count, **fields})
+
+    def make_prompt(self, steps=2, width=512, batch_size=1, **nodes):
+        latent = node("EmptySD3LatentImage", width=width, height=512, batch_size=batch_size)
+        prompt = make_guided_prompt(latent=latent, **nodes)
+        prompt["sampler"]["inputs"]["steps"] = steps
+        return prompt
+
+    def make_unchecked_prompt(self):
+        return self.make_prompt(width=next(self.widths))
+
+    def assert_divided(self, prompt, gpus=NAMES):
+        result = self.comfyui.run(prompt)
+        self.assertEqual(self.list_gpus(result), gpus, self.comfyui.read_log())
+        self.assertEqual(result.history["distorch"]["warning"], "", self.comfyui.read_log())
+        self.assert_like_alone(prompt, result)
+        return result
+
+    def list_latest_forwards(self):
+        """Returns the conditions and the number of members in each GPU's latest divided forward."""
+        events = (*self.comfyui.read_events(), *self.comfyui.read_child_events())
+        latest = {each["gpu"]: each for each in events if each["kind"] == "divided forward"}
+        listed = (latest[f"GPU-{name}"] for name in ("first", "second", "third", "fourth"))
+        return [(each["conditions"], each["members"]) for each in listed]
+
+    def disturb(self, gpu, action):
+        """Returns the gate, and a function that waits until that child has reached it."""
+
+        def count_arrivals():
+            return sum(event.get("name") == gate.name for event in self.comfyui.read_child_events())
+
+        gate = self.comfyui.gates / f"GPU-{gpu}-block"
+        before = count_arrivals()
+        gate.write_text(action)
+        self.addCleanup(gate.unlink, missing_ok=True)
+        return gate, lambda: self.comfyui.wait_until(f"a child is at {gate.name}", lambda: count_arrivals() > before)
+
+    def disturb_second_step(self, prompt, gpu, action):
+        """Returns the prompt's id, and the results of disturb."""
+        gate = self.comfyui.close_gate("parent", find_seed(prompt), 1)
+        prompt_id = self.comfyui.submit(prompt)
+        self.comfyui.wait_at_gate(gate)
+        fault = self.disturb(gpu, action)
+        self.comfyui.open_gate(gate)
+        return prompt_id, *fault
+
+    def assert_repeats_one_step(self, gpu, action, note, meanwhile=lambda await_arrival: None):
+        prompt = self.make_prompt(steps=3)
+        prompt_id, fault, await_arrival = self.disturb_second_step(prompt, gpu, action)
+        meanwhile(await_arrival)
+        result = self.comfyui.wait_for_result(prompt_id)
+        fault.unlink()
+        self.assertEqual((self.list_gpus(result), result.local_steps), (self.NAMES, 3), self.comfyui.read_log())
+        self.assertIn("may not repeat", result.history["distorch"]["warning"])
+        self.assertIn(note, self.rig.read_status()["note"])
+        self.assert_like_alone(prompt, result)
+
+    def test_each_pair_computes_one_condition_and_a_picked_image_gets_its_pairs_again(self):
+        pairs = [([0], 2), ([0], 2), ([1], 2), ([1], 2)]
+        first = self.assert_divided(prompt := self.make_prompt())
+        self.assertEqual(self.list_latest_forwards(), pairs)
+        self.assertEqual(self.comfyui.request("/distorch/sidebar")["image"]["detail"].count(" 25 %"), 4)
+        self.share(1)
+        self.assert_divided(self.make_prompt())
+        self.assertEqual(self.list_latest_forwards(), [([0, 1], 4)] * 4)
+        self.assertTrue(self.assert_divided(prompt).values.equal(first.values))
+        self.assertEqual(self.list_latest_forwards(), pairs)
+
+    def test_each_pair_computes_one_image_of_a_batch(self):
+        self.assert_divided(self.make_prompt(batch_size=2))
+        self.assertEqual(self.list_latest_forwards(), [([0, 1], 2)] * 4)
+
+    def test_all_divide_a_step_without_guidance_by_tokens(self):
+        self.assert_divided(make_large_prompt())
+        self.assertEqual(self.list_latest_forwards(), [([0], 4)] * 4)
+
+    def test_the_pairs_unite_when_the_guidance_ends(self):
+        prompt = self.make_prompt(steps=3, sampler=make_sampler("FadingSampler", cfg=3.0, negative=["bad", 0]))
+        start = len(self.comfyui.read_events())
+        self.assert_divided(prompt)
+        forwards = (each for each in self.comfyui.read_events()[start:] if each["kind"] == "divided forward")
+        self.assertEqual([each["members"] for each in forwards], [2, 4, 4])
+
+    def test_the_second_pair_has_its_own_block_check(self):
+        for gpu, action, sentence in (
+            ("fourth", "wrong", "a divided block differs from the whole one"),
+            ("third", "slow", "a divided block was not faster"),
+        ):
+            self.setUp()
+            gate, _ = self.disturb(gpu, action)
+            self.assert_stays(self.make_unchecked_prompt(), sentence)
+            gate.unlink()
+
+    def test_a_fault_in_the_second_pairs_output_names_its_image(self):
+        def make_own_prompt():
+            return self.make_prompt(loader=node("UNETLoader", unet_name=MODEL, weight_dtype="fp8_e4m3fn_fast"))
+
+        def list_lines():
+            return [line for check in self.rig.plan(0.5)["status"]["checks"] for line in check["lines"]]
+
+        gate, _ = self.disturb("third", "wrong output")
+        wrong = self.comfyui.run(make_own_prompt())
+        gate.unlink()
+        self.assertEqual(self.list_gpus(wrong), self.NAMES, self.comfyui.read_log())
+        sentence = f"These divided results may be wrong: {wrong.files[0]['filename']}."
+        self.comfyui.wait_until("the check names the image", lambda: sentence in list_lines())
+        self.assert_stays(make_own_prompt(), "a divided step has differed from the whole one")
+
+    def test_a_member_of_the_second_pair_without_memory_costs_only_the_repeat_of_that_step(self):
+        self.assert_repeats_one_step("fourth", script.OUT_OF_MEMORY, "memory")
+
+    def test_a_lost_leader_of_the_second_pair_costs_only_the_repeat_of_that_step(self):
+        self.assert_repeats_one_step("third", script.CRASH, "ComfyUI computes the steps without")
+
+    def test_the_frozen_member_of_the_second_pair_is_named_and_not_the_one_that_waits_for_it(self):
+        def stop_waiting(await_arrival):
+            await_arrival()
+            _, await_leader = self.disturb("third", "reports")
+            await_leader()
+            self.share(2, late=self.NAMES[2:])
+
+        note = f"ComfyUI is faster than waiting for {self.NAMES[3]}"
+        self.assert_repeats_one_step("fourth", script.HANG, note, stop_waiting)
+
+    def test_slow_steps_end_the_division_of_two_pairs(self):
+        self.time_steps(3600, [3600] * 5)
+        prompt = self.make_prompt(steps=5)
+        start = len(self.comfyui.read_events())
+        self.assert_like_alone(prompt, self.comfyui.run(prompt))
+        self.assertEqual(sum(event["kind"] == "divided step" for event in self.comfyui.read_events()[start:]), 3)
+
+    def test_cancel_during_an_exchange_of_the_second_pair_frees_all_children(self):
+        prompt_id, fault, await_arrival = self.disturb_second_step(self.make_prompt(), "fourth", script.HANG)
+        await_arrival()
+        self.comfyui.request("/interrupt", {})
+        self.assertIn("execution_interrupted", self.comfyui.wait_for_result(prompt_id).messages)
+        fault.unlink()
+        self.assert_divided(self.make_prompt())
+
+    def test_three_divide_a_guided_batch_without_the_last(self):
+        self.share(1)
+        (key,) = (gpu["key"] for gpu in self.rig.read_status()["gpus"] if gpu["name"] == self.NAMES[3])
+        self.addCleanup(self.rig.find_pcs)
+        self.addCleanup(self.rig.write_settings, NEW_SETUP)
+        self.rig.write_settings({**NEW_SETUP, "distorch.gpus": {key: False}})
+        self.rig.find_pcs()
+        self.assert_divided(self.make_prompt(width=528, batch_size=2), self.NAMES[:3])

@@ -324,8 +324,8 @@ class Divisions(WithChecker):
     GPU = EqualGPU.GPU
     PARTNER = Partner(GPU.name, "second", 50, is_equal=True)
 
-    def divide(self, *partners, **fields):
-        return self.offer(teams=(("sampler", Team(partners or (self.PARTNER,), divides_tokens=True)),), **fields)
+    def divide(self, *partners, group_count=1, **fields):
+        return self.offer(teams=(("sampler", Team(partners or (self.PARTNER,), group_count)),), **fields)
 
     def find_wrong(self, error=1.4, **fields):
         self.divide(**fields)
@@ -441,6 +441,8 @@ class Divisions(WithChecker):
         self.assertTrue(needs_check(side=2048))
         self.assertTrue(needs_check(batch_size=2))
         self.assertTrue(needs_check(self.PARTNER, Partner("den/cuda:2", "third", 20, is_equal=True)))
+        four = [Partner(f"den/cuda:{index}", str(index), 25, is_equal=True) for index in (1, 2, 3)]
+        self.assertEqual([needs_check(*four, group_count=count) for count in (1, 2, 2)], [True, True, False])
 
     def test_a_gpu_outside_the_team_judges_neither_the_division_nor_itself(self):
         self.divide(Partner("den/cuda:2", "third", 50, is_equal=True))
@@ -453,11 +455,12 @@ class Divisions(WithChecker):
         self.assertEqual((self.is_refused(), self.read()), (False, ("excluded", 1)))
 
     def test_the_limit_of_a_block_between_unequal_gpus_follows_from_the_types(self):
-        team = Team((self.PARTNER, Partner("den/cuda:2", "third", 25, is_equal=False)), divides_tokens=True)
+        team = Team((self.PARTNER, Partner("den/cuda:2", "third", 25, is_equal=False)), group_count=1)
+        fraction = team.find_unequal_fraction(range(3))
         limits = []
         for fields in ({}, {"quantises_attention": True}, {"rounds_to_8_bits": True}):
             with mock.patch.object(model_changes, "describe_arithmetic", return_value=rounding.Arithmetic(**fields)):
-                limits.append(round(self.checker.find_block_limit(team, None, {}), 3))
+                limits.append(round(self.checker.find_block_limit(fraction, None, {}), 3))
         self.assertEqual(limits, [0.01, 0.045, 0.089])
 
 

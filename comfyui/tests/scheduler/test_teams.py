@@ -21,6 +21,7 @@ from comfyui.scheduler.placement.routes import Engine
 from comfyui.scheduler.reasons import Reason
 from comfyui.scheduler.timing.estimates import Estimate, Estimates
 from comfyui.scheduler.timing.forecast import HERE
+from comfyui.scheduler.timing.pace import Change
 from comfyui.scheduler.view import route_view
 from comfyui.scheduler.workers.job import Purpose
 
@@ -49,18 +50,37 @@ class Forecast(unittest.TestCase):
         for whole, slowdowns, counted in ((1.02, [1], 0.63), (1.02, [1, 1, 1], 0.45), (30.8, [2.6], 23.6)):
             self.assertAlmostEqual(division.forecast_forward(whole, slowdowns) / counted, 1, delta=0.03)
 
+    def test_two_pairs_are_fastest_only_if_they_get_equally_many_rows(self):
+        for forwards, group_count in ((1, 1), (2, 2), (3, 1), (4, 2)):
+            seconds = {count: division.forecast_step(10.0, forwards, [1] * 3, count, [0] * 4) for count in (1, 2)}
+            self.assertEqual(min(seconds, key=seconds.get), group_count, forwards)
+
+    def test_each_group_has_its_own_slots(self):
+        def forecast(*rates):
+            return division.forecast_step(10.0, 2, [1, 2, 2], 2, rates)
+
+        self.assertEqual(forecast(0, 6e9, 0, 0), forecast(0, 0, 0, 0))
+        self.assertGreater(forecast(0, 0, 0, 6e9), forecast(0, 0, 0, 0))
+
+    def test_a_group_rounds_like_its_leader_only_if_both_are_equal_to_comfyuis_gpu(self):
+        for flags, fractions in (("===", [0, 0]), ("/==", [0.25, 0]), ("=/=", [0, 0.5]), ("=//", [0, 0.5])):
+            team = Team(tuple(Partner("", "", share, flag == "=") for share, flag in zip((15, 20, 20), flags)))
+            self.assertEqual(list(map(team.find_unequal_fraction, team.list_groups())), fractions)
+
 
 class Origins(unittest.TestCase):
     def test_a_team_is_stored_with_its_shares_and_the_names_of_absent_gpus(self):
         first, second = Partner("den/cuda:1", "den/GPU-1", 40, True), Partner("den/cuda:2", "den/GPU-2", 15, False)
-        for team in (Team((first,)), Team((first,), True), Team((first, second), True)):
+        three = (second, first, Partner("den/cuda:3", "den/GPU-3", 20, True))
+        for team in (Team((first,)), Team((first,), 1), Team((first, second), 1), Team(three, 1), Team(three, 2)):
             stored = origins.StoredOrigins("salt", {"digest": origins.make_shared_origin(team)})
             (origin,) = stored_origins.parse(stored_origins.format_content(stored)).by_sampling.values()
             self.assertEqual(origins.read_team(gpus.Household(), origin), team)
         self.assertEqual(origins.make_shared_origin(Team((first,)))[:2], ("+40=den/GPU-1", "this GPU with den/cuda:1"))
+        self.assertEqual(origins.make_shared_origin(Team((first,), 1)).key, "#+40=den/GPU-1")
 
     def test_a_damaged_key_has_no_team(self):
-        for key in ("#", "#+50=a\nb", "#+50=a\n+50=b"):
+        for key in ("#", "#+50=a\nb", "#+50=a\n+50=b", "##+50=a", "##+9=a\n+9=b", "###+9=a\n+9=b"):
             self.assertIsNone(origins.read_team(gpus.Household(), origins.Origin(key, "", Engine.COMFYUI)), key)
 
 
@@ -135,10 +155,30 @@ class Tokens(unittest.TestCase):
             self.start(*slowdowns)
             self.assertEqual(len(self.run_image(FLUX).partners), count, slowdowns)
 
-    def test_two_conditions_are_rows_on_two_equal_gpus_and_tokens_on_four(self):
-        for count, expected in ((2, (False, (50, 50))), (4, (True, (25,) * 4))):
+    def test_two_conditions_are_rows_on_two_equal_gpus_tokens_on_three_and_both_on_four(self):
+        for count, model, groups in (
+            (2, GUIDED, [[0], [1]]),
+            (3, GUIDED._replace(step_seconds=8.0), [[0, 1, 2]]),
+            (4, GUIDED, [[0, 1], [2, 3]]),
+            (4, FLUX, [[0, 1, 2, 3]]),
+        ):
             self.start(*[1] * count)
-            self.assertEqual(self.list_shares(GUIDED), expected)
+            self.assertEqual(list(map(list, self.run_image(model).list_groups())), groups)
+
+    def test_unequal_gpus_form_pairs_only_if_those_are_about_equally_fast(self):
+        model = WAN._replace(forwards_per_step=2)
+        for slowdowns, group_count, order in (((1, 1, 2, 2), 2, "213"), ((1, 2.5, 2.5, 2.5), 1, "123")):
+            self.start(*slowdowns)
+            team = self.run_image(model)
+            self.assertEqual((team.group_count, team.list_gpus()), (group_count, [f"gpu {each}" for each in order]))
+
+    def test_a_picked_image_gets_its_pairs_again(self):
+        self.start(1, 1, 1, 1)
+        self.assertEqual(self.announce(GUIDED)["headline"], "Runs on 4 GPUs")
+        team = self.run_image(GUIDED)
+        self.world.household.gpus[3].slowdown = 3.0
+        self.run_image(GUIDED)
+        self.assertEqual((self.run_image(GUIDED, seed="1"), team.group_count, self.history["warning"]), (team, 2, ""))
 
     def test_a_guest_a_unet_and_a_queue_without_idle_gpus_get_no_tokens(self):
         self.start(1, 1, is_local=False)
@@ -274,6 +314,14 @@ class TwoSamplers(Script):
         for job in preloads:
             self.report(events.JobEnded(job.id))
         self.assertEqual([job.gpu for job in self.list_jobs(Purpose.ROWS)], list(self.NAMES))
+
+    def test_no_child_makes_a_forward_to_warm_up(self):
+        self.post(events.SharingBegan("sampler", self.team))
+        for job in self.list_jobs(Purpose.PRELOAD):
+            self.report(events.JobEnded(job.id))
+        for job in self.list_jobs(Purpose.ROWS):
+            job.pace.change = Change.FILES
+        self.assertEqual([job.warms_up for job in self.list_jobs(Purpose.ROWS)], [False] * 2)
 
     def test_the_second_sampler_gets_its_jobs_as_soon_as_the_first_ones_have_ended(self):
         self.assertEqual(self.teams, dict.fromkeys(("sampler", "second"), self.team))

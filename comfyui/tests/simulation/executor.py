@@ -313,7 +313,7 @@ class Executor:
                         jobs[partner] = job
                 is_divided = len(jobs) == len(team.partners) and not end.obstacle
                 if is_divided:
-                    parts = [work.step_seconds[index] * share / 100 for work, share in zip(works, team.list_shares())]
+                    parts = [work.step_seconds[index] * each for work, each in zip(works, _list_fractions(team))]
                     end = yield from self._divide_step(
                         team, jobs, parts, (divided_count + 1) * (whole_seconds - parts[0])
                     )
@@ -394,3 +394,9 @@ class Executor:
             if reports_steps:
                 world.post(events.StepMade(SAMPLER, done, len(work.step_seconds)))
         yield from self._sleep(work.tail_seconds)
+
+
+def _list_fractions(team):
+    """Returns each member's fraction of a step, if the groups get equally many rows."""
+    shares = team.list_shares()
+    return [shares[each] / team.sum_shares(group) / team.group_count for group in team.list_groups() for each in group]

@@ -225,6 +225,7 @@ class Invariants:
         gpus = team.list_gpus()
         max_count = MAX_PARTNERS if team.divides_tokens else 1
         require(0 < len(set(gpus)) == len(gpus) <= max_count, "a team has a few distinct partners")
+        require((1 + len(gpus)) % team.group_count == 0, "a team's groups have equally many members")
         require(min(team.list_shares()) > 0, "each GPU of a team has a share")
         has_guest = any(gpu.accepts_guests for gpu in self._household.gpus if gpu.name in gpus)
         require(not team.divides_tokens or not has_guest, "tokens stay in ComfyUI's PC")

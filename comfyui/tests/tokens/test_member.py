@@ -151,6 +151,24 @@ class Steps(unittest.TestCase):
         self.assertIs(type(self.models[0].kept), torch.Tensor)
         self.assertEqual(self.models[0].kept.shape, X.shape)
 
+    def test_a_controlnet_may_call_the_models_blocks_and_add_to_their_outputs(self):
+        class Controlled(Model):
+            def __call__(self, x, transformer_options):
+                residuals = [self.blocks[0](x * scale, {}) for scale in (0.5, 2)]  # ComfyUI does that before a forward.
+                return super().__call__(x, transformer_options=transformer_options, residuals=residuals)
+
+            def forward(self, x, transformer_options, residuals):
+                x = x.clone()
+                for block, residual in zip(self.blocks, residuals):
+                    x = block(x, transformer_options)
+                    x[:, 24:] += residual[:, 24:]  # The first tokens stand for a text.
+                return x
+
+        expected = self.compute_whole(Controlled())
+        for output in self.divide(Controlled()):
+            torch.testing.assert_close(output, expected)
+        self.assertEqual(self.models[1].blocks[0].qkv.token_counts[:3], [1024, 1024, 256])
+
     def test_few_tokens_stay_whole(self):
         outputs = self.divide(Model(), x=X[:, :1023])
         self.assertTrue(outputs[0].equal(self.compute_whole(Model(), X[:, :1023])))

@@ -213,6 +213,7 @@ class CFGGuider:
             script.record("step", seed=seed, is_local=is_local)
             script.advance_clock(script.STEP_SECONDS * is_local)
             callback(step, denoised, denoised, len(sigmas) - 1)
+            guider.cfg = self.cfg  # ComfyUI has one object for both.
             script.pass_gate(seed, step + 1)
 
         guider = Guider(self.model_patcher, self.original_conds["positive"], self.original_conds["negative"], self.cfg)

@@ -19,6 +19,7 @@ import script
 import server
 import torch
 from aiohttp import web
+from torch.utils._pytree import tree_map_only
 
 NODE_CLASS_MAPPINGS = {}
 PACKAGE = nodes.NODE_CLASS_MAPPINGS["DistorchDemoText"].__module__.rsplit(".", 2)[0]
@@ -148,16 +149,60 @@ def add_fault():
 
 
 def add_block_fault():
-    """Lets the gate "parent-block" or "child-block" fill that process's GPU during a divided forward."""
-    member = load("shared_forward.member").Member
-    run_divided = member._run_divided
+    """Lets a gate disturb the divided forwards of a process, and records their rows.
 
-    def run_or_fail(self, index, *args):
-        if index and script.read_gate(f"{script.name_process()}-block"):
+    The gate is "parent-block", "child-block", or that of one child's GPU, such as "GPU-third-block". It has an action
+    of script.py, or "wrong" for other results in the blocks, or "wrong output" for a fault that no block check sees.
+    With "slow", that check finds no gain. With "reports", a child reaches the gate when it waits in an exchange.
+    """
+    member = load("shared_forward.member").Member
+    block_check = load("shared_forward.block_check")
+    run_divided, run_forward = member._run_divided, member._run_forward
+    gpu = os.environ.get("CUDA_VISIBLE_DEVICES", "GPU-first")
+
+    def read_action():
+        return script.read_gate(f"{script.name_process()}-block") or script.read_gate(f"{gpu}-block")
+
+    def spoil(forward, *args, **kwargs):
+        return tree_map_only(torch.Tensor, lambda each: 1.5 * each, forward(*args, **kwargs))
+
+    def run_or_fail(self, index, forward, call):
+        action = read_action()
+        if action == "wrong":
+            return run_divided(self, index, functools.partial(spoil, forward), call)
+        if index and action == script.OUT_OF_MEMORY:
             raise torch.OutOfMemoryError("the test has filled the GPU")
-        return run_divided(self, index, *args)
+        if index and action == script.CRASH:
+            os._exit(70)
+        if index and action == script.HANG:
+            script.record("gate", name=f"{gpu}-block")
+            while read_action():
+                time.sleep(script.POLL_SECONDS)
+        return run_divided(self, index, forward, call)
+
+    def run_and_record(self, forward, *args, **kwargs):
+        conditions = kwargs["transformer_options"]["cond_or_uncond"]
+        script.record("divided forward", gpu=gpu, conditions=sorted(conditions), members=len(self._group.shares))
+        output = run_forward(self, forward, *args, **kwargs)
+        return 1.5 * output if read_action() == "wrong output" else output
+
+    def open_exchange(address, rank, device, on_wait):
+        def record_wait(*args):
+            if read_action() == "reports":
+                script.record("gate", name=f"{gpu}-block")
+            on_wait(*args)
+
+        return load("shared_forward.exchange").Exchange(address, rank, device, record_wait)
+
+    def judge_as_asked(self):
+        if read_action() == "slow":
+            raise block_check.TooSlow
 
     replace(member, "_run_divided", run_or_fail)
+    replace(member, "_run_forward", run_and_record)
+    if script.name_process() == "child":
+        replace(block_check.BlockCheck, "judge", judge_as_asked)  # A busy machine must not decide a test.
+        replace(load("shared_forward.step_server"), "Exchange", open_exchange)
 
 
 def count_plans(dispatcher):
@@ -285,6 +330,7 @@ def install(routes):
         With joins_late, that GPU joins at the second step. runtime replaces ComfyUI's own description of its runtime.
         With divides_tokens, min_speedup is that which the block check needs. wait_limits are those of a trial.
         With restarts_trials, ComfyUI knows only the trials that it has stored. pack_digest is that of each pack.
+        group_count replaces divides_tokens. late has the GPUs for which no step waits.
         """
         fields = await request.json()
         is_equal = fields["is_equal"]
@@ -298,12 +344,13 @@ def install(routes):
                 return None
             percent = 100 // (1 + len(state.household.usable))
             partners = tuple(teams.Partner(gpu.name, gpu.key, percent, is_equal) for gpu in state.household.usable)
-            return teams.Sharing(teams.Team(partners, fields.get("divides_tokens", False)), teams.Timing(1.0))
+            group_count = fields.get("group_count", 1 if fields.get("divides_tokens") else 2)
+            return teams.Sharing(teams.Team(partners, group_count), teams.Timing(1.0))
 
         teams = load("scheduler.placement.teams")
         override(teams, "find_sharing", (lambda *_: None) if is_equal is None else share_always)
-        waiting = load("scheduler.placement.partners")
-        override(waiting, "_is_worth_waiting", lambda *_: True)  # A busy machine must not decide a test.
+        waiting = load("scheduler.placement.partners")  # A busy machine must not decide a test.
+        override(waiting, "_is_worth_waiting", lambda _, event: event.partner.gpu not in fields.get("late", ()))
         override(waiting, "_should_await_greeting", lambda *_: True)
         override(link, "join", join_late if fields.get("joins_late") else join)
         override(load("shared_forward.block_check"), "MIN_SPEEDUP", fields.get("min_speedup", 0))
@@ -329,7 +376,8 @@ def install(routes):
         def forecast(self, *args):
             forecast_whole_step(self, *args)
             self._whole_step_seconds = fields["whole_seconds"]
-            self._member.undivided_seconds = fields.get("undivided_seconds", 0.0)
+            self._share_seconds = fields["whole_seconds"] / (1 + len(self._links))
+            self._undivided_seconds = fields.get("undivided_seconds", 0.0)
             script.record("divided step")
             added.append(fields["seconds"].pop(0))
 

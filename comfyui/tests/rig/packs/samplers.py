@@ -89,6 +89,23 @@ class PaddingSampler(nodes.KSampler):
         return (nodes.make_latent(samples),)
 
 
+class FadingSampler(nodes.KSampler):
+    """Makes three steps, of which only the first one has guidance."""
+
+    def run(self, model, seed, cfg, positive, negative, latent_image, **settings):
+        def end_guidance(*_):
+            guider.cfg = 1
+
+        guider = comfy.samplers.CFGGuider(model)
+        guider.inner_set_conds({"positive": positive, "negative": negative})
+        guider.cfg = cfg
+        latent = latent_image["samples"]
+        noise = torch.randn(latent.shape, generator=torch.Generator().manual_seed(seed))
+        sampler = comfy.samplers.sampler_object("euler")
+        samples = guider.sample(noise, latent, sampler, torch.linspace(1, 0, 4), None, end_guidance, seed=seed)
+        return (nodes.make_latent(samples),)
+
+
 class RowPatch(nodes.Node):
     """Shifts the positive rows, as an IPAdapter does. habit is "", or names what it also does in the last step only."""
 

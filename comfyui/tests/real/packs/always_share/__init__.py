@@ -25,7 +25,7 @@ async def always_share(request):
     def find_sharing(state, *_):
         (gpu,) = state.household.usable
         partner = teams.Partner(gpu.name, gpu.key, fields["percent"], fields["is_equal"] and gpu.equals_own)
-        return teams.Sharing(teams.Team((partner,), fields.get("divides_tokens", False)), teams.Timing(1e-3))
+        return teams.Sharing(teams.Team((partner,), 1 if fields.get("divides_tokens") else 2), teams.Timing(1e-3))
 
     teams.find_sharing = find_sharing
     find_module("placement.partners")._is_worth_waiting = lambda *_: True  # A busy machine must not decide a check.
