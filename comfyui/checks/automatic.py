@@ -94,8 +94,11 @@ class Checker:
         workflow = self._latest = _identify(item, teams)
         return any(self._is_due(gpu, workflow) for gpu in self._with_workers)
 
+    def note_prompt(self, item: Queued) -> None:
+        self._divisions.note_prompt(item.id, _name_samplings(item))
+
     def note_division(self, item: Queued) -> None:
-        self._divisions.note_prompt(item.id, _identify_division(item))
+        self._divisions.note_division(item.id, _name_samplings(item), _identify_division(item))
 
     def take_wrong_dividers(self) -> set[str]:
         return self._divisions.take_finders()
@@ -103,11 +106,10 @@ class Checker:
     def explain_wrong_division(self, item: Queued) -> str:
         return divisions.CLAUSE if divisions.has_failed(self._household.gpus, _identify_division(item)) else ""
 
-    def find_block_limit(self, team: Team, patcher: Any, options: dict[str, Any]) -> float:
+    def find_block_limit(self, unequal_fraction: float, patcher: Any, options: dict[str, Any]) -> float:
         """A partner has ComfyUI's flags, but may choose other types and kernels. That changes only its own tokens."""
         arithmetic = model_changes.describe_arithmetic(patcher, options)._replace(is_bf16=True)
-        percent = sum(partner.percent for partner in team.partners if not partner.is_equal)
-        return rounding.find_limit(1, arithmetic, arithmetic) * math.sqrt(percent / 100)
+        return rounding.find_limit(1, arithmetic, arithmetic) * math.sqrt(unequal_fraction)
 
     def describe_model(self, patcher: Any, conditions: list[Any], options: dict[str, Any]) -> OwnModel:
         return self.histories.describe(patcher, conditions, options)
@@ -123,8 +125,9 @@ class Checker:
     def list_unchecked(
         self, household: Household, with_workers: Collection[str], reference: Reference | None
     ) -> frozenset[str]:
-        """A GPU that has left gets new attempts."""
+        """A GPU that has left gets new attempts. Each tick calls it, so it also stores the names of divided results."""
         self._household = household
+        self._divisions.store_results()
         checked = [gpu for gpu in household.usable if gpu.name in with_workers]
         self._with_workers = frozenset(gpu.identity for gpu in checked)
         usable = {gpu.identity for gpu in household.usable}
@@ -290,6 +293,10 @@ def _identify_files(item: Queued) -> list[list[str]]:
 
 def _identify_division(item: Queued) -> str:
     return graph.digest([_identify_files(item), describe_patches(item)])
+
+
+def _name_samplings(item: Queued) -> list[str]:
+    return [item.name_sampling(sampler) for sampler in item.plan.loaders]
 
 
 def _note_team(finding: Finding, team: Team, gpu: str) -> Finding:
