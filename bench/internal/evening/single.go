@@ -35,7 +35,8 @@ func singleSections() (all []harness.Section) {
 
 // buildPrompt returns the scene's prompt i.
 func (s singleScene) buildPrompt(i int) comfyui.Graph {
-	return newTemplate(household.PromptWriter{}, s.model, templateEdits{seed: 1 + i, text: firstText + i}).Graph
+	edits := templateEdits{seed: 1 + i, text: firstText + i, hasNoLoRA: len(s.model.loras) == 0}
+	return newTemplate(household.PromptWriter{}, s.model, edits).Graph
 }
 
 // measure runs the scenes that -parts selects.

@@ -43,13 +43,15 @@ func singleHouseholds() []singleHousehold {
 	zImage := workload{model: "z-image"}.findModel(0)
 	wan := workload{model: "wan"}.findModel(0)
 	wan.title, wan.pixels, wan.height, wan.frames = "WAN 2.2", 832, 480, 81
+	sdxl := workload{model: "sdxl"}.findModel(0)
+	sdxl.title, sdxl.loras = "SDXL with guidance", nil
 	ltx := wholeLTXModel()
 	ltx.name, ltx.title, ltx.pixels, ltx.height, ltx.frames = "ltx-2", "LTX-2", 1280, 704, 121
 	two3060, two3090 := simulatedPC{rtx3060, rtx3060}, simulatedPC{rtx3090, rtx3090}
 	scene := func(m eveningModel, minGains ...float64) singleScene { return singleScene{m, minGains} }
 	return []singleHousehold{{
 		name: "3060", title: "two RTX 3060", gpus: two3060, ram: largeRAM,
-		scenes: []singleScene{scene(zImage, noLoss, noLoss, 1.7), scene(klein, noLoss, noLoss, 1.45)},
+		scenes: []singleScene{scene(zImage, noLoss, noLoss, 1.7), scene(klein, noLoss, noLoss, 1.45), scene(sdxl, noLoss, noLoss, 1.87)},
 	}, {
 		name: "3090", title: "two RTX 3090", gpus: two3090, ram: largeRAM,
 		scenes: []singleScene{scene(wan, 1.6, 1.6, 1.75), scene(zImage, noLoss, noLoss, 1.4), scene(ltx, noLoss, 1.4)},
