@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from ..comfy_internals.host import values
 from ..comfy_internals.host.call_cache import Call
 from ..node_outputs.calls import first_steps, keys
+from ..node_outputs.outputs.replaced_code import ReplacedCode
 from ..prompts import graph
 from ..prompts.plan import JobPlan
 from ..scheduler import events
@@ -101,7 +102,7 @@ class ReferenceRecorder:
         nodes = frozenset(node for node in results if self._can_compare(node, results))
         if self._is_complete or nodes:
             stamps = self._loaded_files.list_stamps({node: self._item.prompt[node] for node in plan.digests})
-            own = repeats.OwnResults(results, self._dispatcher.effects.replaced_code.describe(), stamps)
+            own = repeats.OwnResults(results, ReplacedCode().describe(), stamps)
             self._dispatcher.post(events.ReferenceMade(Reference(self._item, own, nodes, self._is_complete, teams)))
 
     def _reserve(self, value: Any) -> bool:

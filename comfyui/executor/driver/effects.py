@@ -14,7 +14,6 @@ from typing import Any
 from ...cluster.endpoint import state as endpoint_state
 from ...cluster.endpoint import unload
 from ...errors import ClusterError
-from ...node_outputs.outputs.replaced_code import ReplacedCode
 from ...scheduler import actions, events
 from ...scheduler.gpus import GPU
 from ...scheduler.timing.estimates import Estimates
@@ -52,7 +51,6 @@ class Effects:
         # It gets each new check with the built-in prompt, and returns whether it takes over the job's results.
         self.accompany_readiness: Callable[[JobData], bool] = lambda _: False
         self.needs_built_in_check = False  # See events.Tick.
-        self.replaced_code = ReplacedCode()  # For the references. Only ComfyUI's execution thread uses it.
         self.budget = memory.Budget()
         self.children = Children(post, self.jobs, self.budget, checks)
         self.guests = Guests(post, self.children, checks.proofs)

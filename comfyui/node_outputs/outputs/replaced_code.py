@@ -17,7 +17,7 @@ import re
 import sys
 import types
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 from ...comfy_internals.host import provenance
 from ...prompts import graph
@@ -41,10 +41,9 @@ class _Search(NamedTuple):
 
 
 class ReplacedCode:
-    """It searches a namespace again only if one of its values has changed."""
+    """It searches a namespace again only if one of its values has changed. Any thread may use it."""
 
-    def __init__(self) -> None:
-        self._searches: dict[str, _Search] = {}
+    _searches: ClassVar[dict[str, _Search]] = {}  # One cache per process, because filling it would delay a first Run.
 
     def describe(self) -> dict[str, str]:
         """Returns a value for each function, hook or setting. That of a function is a digest and its pack's name."""
@@ -64,7 +63,7 @@ class ReplacedCode:
         known = self._searches.get(owner)
         if known is not None and len(values) == len(known.values) and all(map(operator.is_, values, known.values)):
             return known
-        search = self._searches[owner] = _Search(values, {}, {})
+        search = _Search(values, {}, {})
         for name, value in list(members.items()):
             label = f"{owner}.{name}"
             is_code = issubclass(type(value), CODE_TYPES)
@@ -76,6 +75,7 @@ class ReplacedCode:
                 search.classes[label] = value
             elif description := _describe(value if is_code else type(value), includes_libraries=owner == FUNCTIONAL):
                 search.replaced[label] = description
+        self._searches[owner] = search
         return search
 
 

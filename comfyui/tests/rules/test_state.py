@@ -38,6 +38,7 @@ EXCEPTIONS = {
         "split_model/recording/graph.py:_recent",
         "split_model/recording/recorder.py:chosen",
         "cluster/same.py:_known",
+        "node_outputs/outputs/replaced_code.py:_searches",
     ),
     "it is filled once, before the other modules can be imported": ("comfy_internals/boundary/__init__.py:notices",),
     "it stays empty if the pack is turned off": (

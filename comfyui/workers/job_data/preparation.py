@@ -70,7 +70,6 @@ class Preparer:
         self._checks = checks
         self._read_gpus = read_gpus
         self._epoch = 0
-        self._code = replaced_code.ReplacedCode()
         self._parts = RecentParts()
         self._payloads = payload.Cache()
 
@@ -96,7 +95,7 @@ class Preparer:
             else:
                 request = self._prepare_workflow(action, data)
             request["torch_settings"] = self.torch_settings.read()
-            request["replaced_code"] = replaced_code.list_digests(self._code.describe())
+            request["replaced_code"] = replaced_code.list_digests(replaced_code.ReplacedCode().describe())
             data.request = request
             return events.JobPrepared(job.id)
         except Exception as error:  # A check reads the code of other packs, and the job's child must not stay reserved.
