@@ -279,7 +279,8 @@ class SharedTokens(SharedSampling):
         links = self._list_links(group.members)
         counts: list[int] = []
         while pending := [(rank, link) for rank, link in links if not link.has_answered()]:
-            previous, counts = counts, group.progress.count_signals()
+            previous = counts
+            counts = group.progress.count_signals()
             if counts != previous:
                 for _, link in pending:
                     link.note_progress()
