@@ -15,8 +15,9 @@ from comfyui.comfy_internals.host import speed
 from comfyui.executor import shared_steps
 from comfyui.executor.patched_rows import Patch, PatchedRows
 from comfyui.executor.shared_rows import SharedRows
-from comfyui.executor.shared_steps import Part, divide_step
+from comfyui.executor.shared_steps import Part, divide_step, join_parts
 from comfyui.executor.shared_tokens import SharedTokens
+from comfyui.scheduler.placement.division import Partner, Team
 from comfyui.shared_forward import patches, row_proofs, state
 
 ALL = slice(None)
@@ -228,6 +229,24 @@ class Tokens(unittest.TestCase):
     def setUp(self):
         self.sampling = SharedTokens(None, mock.Mock(links=[]))
         self.sampling._dispatcher.checks.explain_wrong_division.return_value = ""
+
+    def test_pairs_divide_a_batch_by_images_unless_each_image_has_its_own_mask(self):
+        def scale(model, conds, x, timestep, options):
+            return [(index + 1) * x * bool(listed) for index, listed in enumerate(conds)]
+
+        team = Team((Partner("", "", 25, True),) * 3)
+        sampling = SharedTokens(None, mock.Mock(planned_team=team, links=[mock.Mock()] * 3))
+        x = torch.arange(6.0).view(2, 3)
+        masked = make_condition(mask=torch.zeros(2, 3))
+        for conds, expected in (
+            ([make_condition(), None], [(range(2), Part([0], slice(0, 1))), (range(2, 4), Part([0], slice(1, None)))]),
+            ([masked, make_condition()], [(range(2), Part([0], ALL)), (range(2, 4), Part([1], ALL))]),
+            ([masked, None], [(range(4), Part([0], ALL))]),
+        ):
+            step = shared_steps.Step(scale, None, conds, x, torch.ones(2), {}, ["a", "b"])
+            self.assertEqual(sampling._assign_rows(step), expected)
+            parts = [part for _, part in expected]
+            torch.testing.assert_close(join_parts(step, parts, [part.compute(step) for part in parts]), step.compute())
 
     def find_obstacle(self, options=(), **attributes):
         model = torch.nn.ModuleDict({"blocks": torch.nn.ModuleList([torch.nn.Identity()])})

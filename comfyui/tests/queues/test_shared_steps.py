@@ -604,10 +604,6 @@ class FourGPUs(unittest.TestCase):
         self.assertTrue(self.assert_divided(prompt).values.equal(first.values))
         self.assertEqual(self.list_latest_forwards(), pairs)
 
-    def test_each_pair_computes_one_image_of_a_batch(self):
-        self.assert_divided(self.make_prompt(batch_size=2))
-        self.assertEqual(self.list_latest_forwards(), [([0, 1], 2)] * 4)
-
     def test_all_divide_a_step_without_guidance_by_tokens(self):
         self.assert_divided(make_large_prompt())
         self.assertEqual(self.list_latest_forwards(), [([0], 4)] * 4)
