@@ -63,8 +63,9 @@ class ReplacedCode:
         known = self._searches.get(owner)
         if known is not None and len(values) == len(known.values) and all(map(operator.is_, values, known.values)):
             return known
-        search = _Search(values, {}, {})
-        for name, value in list(members.items()):
+        items = list(members.items())  # Another thread may have changed a value meanwhile.
+        search = _Search([value for _, value in items], {}, {})
+        for name, value in items:
             label = f"{owner}.{name}"
             is_code = issubclass(type(value), CODE_TYPES)
             if not is_code and provenance.find_origin(type(value)) != provenance.PACK:

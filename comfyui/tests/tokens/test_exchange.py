@@ -148,31 +148,41 @@ class AllGather(unittest.TestCase):
 
 
 class Streams(unittest.TestCase):
-    def record(self, is_pinned):
+    DOWNLOAD = ("copy", "copies.record_event")
+    WAIT = "copies.record_event().synchronize"
+    START = ("copies.wait_stream", *DOWNLOAD, *DOWNLOAD)
+    END = ("copies.record_event", WAIT, "unpin")
+
+    def record(self, is_pinned, error=None):
         """Returns what two groups ask of a GPU's streams, for a caller that computes after each group."""
         calls = mock.Mock()
+        calls.signal.side_effect = error
         backend = types.SimpleNamespace(
             Stream=lambda _: calls.copies, current_stream=lambda _: calls.kernels, stream=contextlib.nullcontext
         )
-        address = exchange.make_address(1)
+        address = exchange.make_address(2)
         self.addCleanup(exchange.unlink, address)
         with (
             mock.patch.object(torch, "xpu", backend),
             mock.patch.object(bus.Bus, "_copy", lambda _, pairs: pairs and calls.copy()),
+            mock.patch.object(exchange.Exchange, "_await", lambda end, _: calls.signal()),
+            mock.patch("zlib.crc32", return_value=0),  # That is the tag of the absent member.
             mock.patch.multiple(comfy.model_management, pin_memory=lambda _: is_pinned, unpin_memory=calls.unpin),
         ):
             end = exchange.Exchange(address, 0, torch.device("xpu"), None)
-            for _ in end.all_gather([[Piece(torch.ones(2), [(2,)])]] * 2):
-                calls.compute()
+            with contextlib.suppress(TimeoutError):
+                for _ in end.all_gather([[Piece(torch.ones(2), [(2,), (2,)])]] * 2):
+                    calls.compute()
             end.close()
         return [call[0] for call in calls.mock_calls]
 
-    def test_the_second_group_travels_without_waiting_for_the_kernel_of_the_first(self):
-        download = ["copy", "copies.record_event"]
-        wait = "copies.record_event().synchronize"
-        group = [wait, "kernels.wait_stream", "compute"]
-        closing = ["copies.record_event", wait, "unpin"]
-        self.assertEqual(self.record(True), ["copies.wait_stream", *download, *download, *group, *group, *closing])
+    def test_a_kernel_waits_for_its_upload_and_the_next_group_waits_for_no_kernel(self):
+        group = [self.WAIT, "signal", "copy", "kernels.wait_stream", "compute"]
+        self.assertEqual(self.record(True), [*self.START, *group, *group, *self.END])
+
+    def test_kernels_after_a_failure_wait_for_the_issued_copies(self):
+        failed = [self.WAIT, "signal", "kernels.wait_stream"]
+        self.assertEqual(self.record(True, TimeoutError), [*self.START, *failed, *self.END])
 
     def test_memory_that_cannot_be_pinned_is_used_too(self):
         self.assertEqual(self.record(False), self.record(True)[:-1])
