@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from ..prompts import graph, sizes
+from ..prompts import forwards, graph, sizes
 from ..scheduler.queued import Queued
 from ..scheduler.workers.job import Teams
 from ..workers.planning import files, version_keys
@@ -54,10 +54,13 @@ def describe_division(item: Queued, teams: Teams) -> str:
 
     A number of pixels counts by its power of two. The block check covers each exact size and each share.
     """
+    work = forwards.SamplerWork(item.plan.prompt, item.plan.classes, dict(teams))
     described = []
     for sampler, team in teams:
         size = sizes.find_forward_size(item.prompt, sampler)
         pixel_count = size.width * size.height * max(1, size.frames)
         groups = [team.group_count, *(partner.key for partner in team.partners)]
+        if team.group_count > 1:  # This sampler's own rows decide whether the groups unite.
+            groups.append(work.count_forwards(sampler))
         described.append(graph.digest([groups, pixel_count.bit_length(), size.frames > 1, size.images > 1]))
     return graph.digest([sorted(described), item.plan.forwards_per_step > 1])

@@ -141,12 +141,17 @@ class SharedTokens(SharedSampling):
         return outputs
 
     def _assign_rows(self, step: Step) -> list[tuple[Sequence[int], Part]]:
-        """Returns the members and the rows of each group. ComfyUI's is first."""
+        """Returns the members and the rows of each group. ComfyUI's is first.
+
+        A group would idle if its list of conditions needed fewer forwards, so all members then form one group.
+        """
         groups = self._team.list_groups()
-        if len(groups) > 1:
-            if parts := divide_step(step.model, step.conds, len(step.x), self._team.sum_shares(groups[1])):
-                return list(zip(groups, parts))
         given = [index for index, listed in enumerate(step.conds) if listed]
+        if len(groups) > 1:
+            parts = divide_step(step.model, step.conds, len(step.x), self._team.sum_shares(groups[1]))
+            are_alike = len({_count_active(step.conds[index], step.timestep) for index in given}) == 1
+            if parts and (are_alike or parts[0].conditions == given):
+                return list(zip(groups, parts))
         return [(range(1 + len(self._links)), Part(given, slice(None)))]
 
     def _count_rows(self, step: Step, tasks: Sequence[_Task]) -> dict[str, float]:
@@ -333,3 +338,9 @@ class SharedTokens(SharedSampling):
             log.debug("distorch: a divided step has failed", exc_info=True)
             text = str(error).partition("\n")[0][:MAX_ERROR_CHARACTERS]
             raise Unusable(Reason.TOKENS_REFUSED(cause=f"that fails with {type(error).__name__}: {text}")) from None
+
+
+def _count_active(conditions: list[dict[str, Any]], timestep: Any) -> int:
+    """Returns the number of conditions whose range of timesteps includes a step, as in ComfyUI's get_area_and_mult."""
+    ranges = ((each.get("timestep_end", -math.inf), each.get("timestep_start", math.inf)) for each in conditions)
+    return sum(bool(end <= timestep[0] <= start) for end, start in ranges)

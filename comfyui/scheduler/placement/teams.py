@@ -5,7 +5,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import math
+from collections.abc import Mapping
 
 from ...prompts.plan import Plan
 from ...sentences import join_gpus
@@ -38,8 +39,10 @@ def find_sharing(state: State, plan: Plan, by_place: Mapping[str, Option]) -> Sh
     if plan.has_tokens and not state.backoffs.is_suspended(backoffs.identify_tokens(plan)):
         local = [gpu for gpu in gpus if not gpu.accepts_guests]
         ready = [gpu for gpu in local if _can_load(state, plan, gpu.name)]
+        rows_seconds = min((each.timing.seconds for each in found if each), default=math.inf)
         # A child that cannot start would cost the prompt its whole team.
-        found.append(_share_tokens(state, plan, ready, here) or _share_tokens(state, plan, local, here))
+        sharing = _share_tokens(state, plan, ready, here, rows_seconds)
+        found.append(sharing or _share_tokens(state, plan, local, here, rows_seconds))
     return min(filter(None, found), key=_rank, default=None)
 
 
@@ -77,27 +80,33 @@ def _share_rows(state: State, plan: Plan, gpu: GPU, here: Timing) -> Sharing | N
     return Sharing(Team((partner,)), timing, "" if is_ready else gpu.name)
 
 
-def _share_tokens(state: State, plan: Plan, gpus: list[GPU], here: Timing) -> Sharing | None:
-    """Adds one GPU after another, from the fastest, for as long as that gains."""
+def _share_tokens(state: State, plan: Plan, gpus: list[GPU], here: Timing, rows_seconds: float) -> Sharing | None:
+    """Adds one GPU after another, from the fastest, for as long as that gains. Four members may form two pairs.
+
+    Pairs replace only a group that is faster than rows alone. A refusal of tokens would otherwise cost the rows too.
+    """
     slowdowns = {gpu.name: _find_slowdown(state, plan, gpu) for gpu in gpus}
     gpus = sorted(gpus, key=lambda gpu: (slowdowns[gpu.name], gpu.name))[:MAX_PARTNERS]
     best: Sharing | None = None
     for count in range(1, len(gpus) + 1):
-        found = (_time_groups(state, plan, *each, slowdowns, here) for each in _list_groupings(gpus[:count]))
-        fastest = min(filter(None, found), key=_rank, default=None)
-        if fastest and (best is None or best.timing.seconds >= MIN_FURTHER_SPEEDUP * fastest.timing.seconds):
-            best = fastest
+        ordered = sorted(gpus[:count], key=lambda gpu: gpu.name)
+        best = _choose(best, _time_groups(state, plan, ordered, 1, slowdowns, here))
+    if best is not None and best.timing.seconds < rows_seconds and len(gpus) == MAX_PARTNERS:
+        gpus.sort(key=lambda gpu: gpu.name)
+        for own in gpus:
+            ordered = [own, *(gpu for gpu in gpus if gpu is not own)]
+            best = _choose(best, _time_groups(state, plan, ordered, 2, slowdowns, here))
     if best is None or is_worth_sharing(here.seconds, best.timing.seconds + route_times.CHILD_START_SECONDS):
         return best  # Such a prompt starts its children.
     return best._replace(cold_gpu=next((gpu for gpu in best.team.list_gpus() if not _can_load(state, plan, gpu)), ""))
 
 
-def _list_groupings(gpus: list[GPU]) -> Iterator[tuple[list[GPU], int]]:
-    """Yields the partners in the order of a Team, with its number of groups. Four members can form two pairs."""
-    gpus = sorted(gpus, key=lambda gpu: gpu.name)
-    yield gpus, 1
-    for own in gpus if len(gpus) == 3 else ():
-        yield [own, *(gpu for gpu in gpus if gpu is not own)], 2
+def _choose(best: Sharing | None, other: Sharing | None) -> Sharing | None:
+    """Returns the faster team. One with more partners must be clearly faster."""
+    if best is None or other is None:
+        return best or other
+    margin = MIN_FURTHER_SPEEDUP if len(other.team.partners) > len(best.team.partners) else 1.0
+    return other if margin * other.timing.seconds < best.timing.seconds else best
 
 
 def _time_groups(

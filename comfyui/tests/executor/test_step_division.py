@@ -3,6 +3,7 @@
 
 """Which steps ComfyUI may share with a partner, and how it divides them."""
 
+import itertools
 import os
 import types
 import unittest
@@ -12,7 +13,7 @@ import nodes
 import torch
 
 from comfyui.comfy_internals.host import speed
-from comfyui.executor import shared_steps
+from comfyui.executor import shared_steps, shared_tokens
 from comfyui.executor.patched_rows import Patch, PatchedRows
 from comfyui.executor.shared_rows import SharedRows
 from comfyui.executor.shared_steps import Part, divide_step, join_parts
@@ -230,18 +231,41 @@ class Tokens(unittest.TestCase):
         self.sampling = SharedTokens(None, mock.Mock(links=[]))
         self.sampling._dispatcher.checks.explain_wrong_division.return_value = ""
 
-    def test_pairs_divide_a_batch_by_images_unless_each_image_has_its_own_mask(self):
+    def make_pairs(self):
+        team = Team((Partner("", "", 25, True),) * 3)
+        return SharedTokens(None, mock.Mock(planned_team=team, links=[mock.Mock() for _ in range(3)]))
+
+    def test_the_second_pair_counts_in_the_saving_and_its_late_member_in_the_waits(self):
+        self.enterContext(mock.patch.object(state, "checked_combinations", {}, create=True))
+        sampling = self.make_pairs()
+        groups = [mock.Mock(members=members) for members in sampling._team.list_groups()]
+        check = mock.Mock(whole_seconds=10.0)
+        tasks = [mock.Mock(group=group, check=check, value_count=8) for group in groups]
+        sampling._forecast_whole_step(tasks)
+        sampling.is_divided = True
+        self.assertEqual((sampling._weigh(), len(state.checked_combinations)), ((15.0, 0.0), 2))
+        groups[1].progress.count_signals.return_value = [6, 5]
+        for link in sampling._links[1:]:
+            link.has_answered.side_effect = lambda *seconds: sampling._links[2].confirm_wait.called
+            link.receive_answer.return_value = {"refusal": "", "is_too_slow": False}
+        with mock.patch.object(shared_tokens, "time", mock.Mock(perf_counter=itertools.count(0, 3).__next__)):
+            sampling._await_answers(groups[1])
+        sampling._links[2].confirm_wait.assert_called_once_with(15.0, 3.0)
+        self.assertEqual(sampling._list_waits(), [0, 0, 0, 3])
+
+    def test_pairs_divide_a_batch_by_images_or_by_conditions_with_equally_many_forwards(self):
         def scale(model, conds, x, timestep, options):
             return [(index + 1) * x * bool(listed) for index, listed in enumerate(conds)]
 
-        team = Team((Partner("", "", 25, True),) * 3)
-        sampling = SharedTokens(None, mock.Mock(planned_team=team, links=[mock.Mock()] * 3))
+        sampling = self.make_pairs()
         x = torch.arange(6.0).view(2, 3)
         masked = make_condition(mask=torch.zeros(2, 3))
         for conds, expected in (
             ([make_condition(), None], [(range(2), Part([0], slice(0, 1))), (range(2, 4), Part([0], slice(1, None)))]),
             ([masked, make_condition()], [(range(2), Part([0], ALL)), (range(2, 4), Part([1], ALL))]),
             ([masked, None], [(range(4), Part([0], ALL))]),
+            ([masked, make_condition(timestep_end=2.0)], [(range(4), Part([0, 1], ALL))]),
+            ([2 * masked, make_condition()], [(range(4), Part([0, 1], ALL))]),
         ):
             step = shared_steps.Step(scale, None, conds, x, torch.ones(2), {}, ["a", "b"])
             self.assertEqual(sampling._assign_rows(step), expected)

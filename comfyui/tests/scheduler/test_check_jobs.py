@@ -13,7 +13,7 @@ import torch
 from prompts import node, sampler
 from scripted import SECOND_GPU, Script, make_gpu, node_error
 
-from comfyui.checks import automatic, built_in, divisions, model_changes, rounding, status, verdict
+from comfyui.checks import automatic, built_in, divisions, model_changes, references, rounding, status, verdict
 from comfyui.executor.driver.effects import Effects
 from comfyui.prompts import graph
 from comfyui.scheduler import actions, events
@@ -443,6 +443,16 @@ class Divisions(WithChecker):
         self.assertTrue(needs_check(self.PARTNER, Partner("den/cuda:2", "third", 20, is_equal=True)))
         four = [Partner(f"den/cuda:{index}", str(index), 25, is_equal=True) for index in (1, 2, 3)]
         self.assertEqual([needs_check(*four, group_count=count) for count in (1, 2, 2)], [True, True, False])
+
+    def test_pairs_need_another_check_if_a_second_sampler_gets_guidance(self):
+        def describe(cfg):
+            second = sampler(cfg=cfg, latent_image=["sampler", 0])
+            prompt = self.prompt(0, sampler=sampler(cfg=3.5), second=second)
+            prompt["decode"]["inputs"]["samples"] = ["second", 0]
+            team = Team((self.PARTNER._replace(percent=25),) * 3)
+            return references.describe_division(self.make_item(prompt), (("sampler", team), ("second", team)))
+
+        self.assertEqual([describe(cfg) == describe(3.5) for cfg in (4.0, 1.0)], [True, False])
 
     def test_a_gpu_outside_the_team_judges_neither_the_division_nor_itself(self):
         self.divide(Partner("den/cuda:2", "third", 50, is_equal=True))

@@ -172,6 +172,12 @@ class Tokens(unittest.TestCase):
             team = self.run_image(model)
             self.assertEqual((team.group_count, team.list_gpus()), (group_count, [f"gpu {each}" for each in order]))
 
+    def test_pairs_never_replace_rows_alone(self):
+        for slot_rate, step_seconds in ((3.2e9, 4.0), (0.0, 1.0)):
+            self.start(1, 1, 1, 1, slot_rate=slot_rate)
+            model = GUIDED._replace(step_seconds=step_seconds)
+            self.assertEqual([self.list_shares(model) for _ in range(2)], [(False, (50, 50))] * 2)
+
     def test_a_picked_image_gets_its_pairs_again(self):
         self.start(1, 1, 1, 1)
         self.assertEqual(self.announce(GUIDED)["headline"], "Runs on 4 GPUs")
