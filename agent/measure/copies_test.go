@@ -64,10 +64,10 @@ func TestCopies(t *testing.T) {
 	about("from the other device", rate, slow)
 }
 
-// TestSmallDevice: a device without room for the larger programs is known by the
-// smaller ones.
-func TestSmallDevice(t *testing.T) {
-	e, err := sim.New(sim.Config{Devices: []sim.Device{{Name: "sim:0", Memory: 12 * tensor.MB}}, Host: engine.NewAccount(0, "")})
+// openDevice returns a session of one simulated device, which is closed when the test ends.
+func openDevice(t *testing.T, device sim.Device) engine.Session {
+	t.Helper()
+	e, err := sim.New(sim.Config{Devices: []sim.Device{device}, Host: engine.NewAccount(0, "")})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -75,7 +75,14 @@ func TestSmallDevice(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer s.Close()
+	t.Cleanup(func() { _ = s.Close() })
+	return s
+}
+
+// TestSmallDevice: a device without room for the larger programs is known by the
+// smaller ones.
+func TestSmallDevice(t *testing.T) {
+	s := openDevice(t, sim.Device{Name: "sim:0", Memory: 12 * tensor.MB})
 	rates, err := measure.Measure(t.Context(), s, tensor.BF16)
 	if err != nil || len(rates) != 1 || rates[0].Linear <= 0 {
 		t.Errorf("%+v, %v", rates, err)
@@ -99,16 +106,7 @@ func (s *stalledSession) Wait(ctx context.Context, e engine.Event) error {
 func TestOneStalledCopyDoesNotDecideTheRate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const rate = 4e8
-		device := sim.Device{Name: "sim:0", Memory: 128 * tensor.MiB, H2D: rate, D2H: rate}
-		e, err := sim.New(sim.Config{Devices: []sim.Device{device}, Host: engine.NewAccount(0, "")})
-		if err != nil {
-			t.Fatal(err)
-		}
-		s, err := e.Open(t.Context(), "sim:0")
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer s.Close()
+		s := openDevice(t, sim.Device{Name: "sim:0", Memory: 128 * tensor.MiB, H2D: rate, D2H: rate})
 		stalled := &stalledSession{s, sync.OnceFunc(func() { time.Sleep(time.Second) })}
 		if b, err := measure.Copies(t.Context(), stalled); err != nil || b.HostToDevice < 0.9*rate {
 			t.Errorf("measured %.3g bytes/s with the error %v, want %.3g", b.HostToDevice, err, rate)
