@@ -28,10 +28,8 @@ type Model interface {
 	MayDequantise(t whatif.Tables) bool
 	// Usual returns the model's usual request.
 	Usual() Usual
-}
-
-// GPUModel is a [Model] that has other block tables if only discrete GPUs compute. Only a model with a file has them.
-type GPUModel interface {
+	// OnDiscreteGPUs returns the model for a cluster in which only discrete GPUs compute. It returns its receiver if
+	// the block tables are the same there.
 	OnDiscreteGPUs() Model
 }
 
@@ -162,9 +160,9 @@ func (s *Offline) problems(t whatif.Tables, o placement.Objective, setup arithme
 func (s *Offline) asDeployed() *Offline {
 	isDiscrete := func(d placement.Device) bool { return d.Kind == placement.KindGPU && !d.UnifiedMemory }
 	computesInRAM := func(n placement.Node) bool { return len(n.Devices) > 0 && !slices.ContainsFunc(n.Devices, isDiscrete) }
-	if m, ok := s.Model.(GPUModel); ok && !s.Manual.isSet() && !slices.ContainsFunc(s.Cluster.Nodes, computesInRAM) {
+	if m := s.Model.OnDiscreteGPUs(); m != s.Model && !s.Manual.isSet() && !slices.ContainsFunc(s.Cluster.Nodes, computesInRAM) {
 		out := *s
-		out.Model = m.OnDiscreteGPUs()
+		out.Model = m
 		return &out
 	}
 	return s

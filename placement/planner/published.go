@@ -70,6 +70,9 @@ func (p *Published) Defaults(t whatif.Tables) whatif.Tables {
 // MayDequantise implements [Model]. A published format is planned as it is stored, so that formats can be compared.
 func (p *Published) MayDequantise(whatif.Tables) bool { return false }
 
+// OnDiscreteGPUs implements [Model].
+func (p *Published) OnDiscreteGPUs() Model { return p }
+
 // Work implements [Model].
 func (p *Published) Work(t whatif.Tables) (arithmetic.Work, error) {
 	m, _, err := p.Table(t, 1)

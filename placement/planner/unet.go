@@ -110,6 +110,9 @@ func (u *UNet) Defaults(t whatif.Tables) whatif.Tables {
 // MayDequantise implements [Model].
 func (u *UNet) MayDequantise(whatif.Tables) bool { return false }
 
+// OnDiscreteGPUs implements [Model].
+func (u *UNet) OnDiscreteGPUs() Model { return u }
+
 // Work implements [Model].
 func (u *UNet) Work(t whatif.Tables) (arithmetic.Work, error) {
 	m, _, err := u.Table(t, 1)

@@ -321,6 +321,7 @@ type cachedModel struct {
 	usual  planner.Usual
 	tables map[tableKey]cachedTable
 	work   map[tableKey]arithmetic.Work
+	onGPUs *cachedModel // the result of OnDiscreteGPUs
 }
 
 type tableKey struct {
@@ -337,8 +338,15 @@ type cachedTable struct {
 }
 
 func newCachedModel(m planner.Model) *cachedModel {
-	return &cachedModel{m, m.Usual(), map[tableKey]cachedTable{}, map[tableKey]arithmetic.Work{}}
+	c := &cachedModel{Model: m, usual: m.Usual(), tables: map[tableKey]cachedTable{}, work: map[tableKey]arithmetic.Work{}}
+	c.onGPUs = c
+	if other := m.OnDiscreteGPUs(); other != m {
+		c.onGPUs = newCachedModel(other)
+	}
+	return c
 }
+
+func (c *cachedModel) OnDiscreteGPUs() planner.Model { return c.onGPUs }
 
 func (c *cachedModel) Usual() planner.Usual { return c.usual }
 

@@ -10,8 +10,13 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/distorch/distorch/model/graph"
+	"github.com/distorch/distorch/model/tensor"
 	"github.com/distorch/distorch/placement"
 	"github.com/distorch/distorch/placement/cluster"
+	"github.com/distorch/distorch/placement/planner"
+	"github.com/distorch/distorch/placement/planner/header"
+	"github.com/distorch/distorch/placement/whatif"
 )
 
 func pcs(gpus ...string) (out []Machine) {
@@ -36,6 +41,31 @@ func TestStepOnTheFirstMachineUsesNoNetwork(t *testing.T) {
 	}
 	if slow, fast := step("wifi6"), step("1gbps"); slow != fast {
 		t.Errorf("a step takes %g s with Wi-Fi and %g s with Ethernet", slow, fast)
+	}
+}
+
+// A live cluster counts a discrete GPU's memory by the GPU tables, so the comparison with ComfyUI must use them too.
+func TestComparisonOnDiscreteGPUsUsesTheGPUTables(t *testing.T) {
+	model, _, err := planner.LookupModel(defaultModel)
+	if err != nil {
+		t.Fatal(err)
+	}
+	published, _ := model.(*planner.Published)
+	table, _, err := published.Table(published.Defaults(whatif.Tables{DType: "bf16"}), 1)
+	if err != nil {
+		t.Fatal(err)
+	}
+	tables := func(string, *graph.Program, map[string]tensor.DType, int) (packed, file placement.Model, err error) {
+		return table, table, nil
+	}
+	file, gpuCalls := header.FromPublished(published, tables), 0
+	file.GPUTables = func(name string, p *graph.Program, stored map[string]tensor.DType, inFlight int) (_, _ placement.Model, _ error) {
+		gpuCalls++
+		return tables(name, p, stored, inFlight)
+	}
+	answer := mustAnswer(t, Advisor{ClusterModel: file}, Question{ClusterModel: "flux", Machines: pcs("rtx3090", "rtx3060")})
+	if answer.Comparison == nil || gpuCalls == 0 {
+		t.Errorf("the GPU tables were built %d times for the comparison %+v", gpuCalls, answer.Comparison)
 	}
 }
 

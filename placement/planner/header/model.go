@@ -89,14 +89,13 @@ func FromParams(name string, params arch.Params, tables Tables) *Model {
 	return m
 }
 
-var _ planner.GPUModel = (*Model)(nil)
-
-// OnDiscreteGPUs returns the model for a cluster in which only discrete GPUs compute.
+// OnDiscreteGPUs implements [planner.Model].
 func (m *Model) OnDiscreteGPUs() planner.Model {
-	out := *m
-	if m.GPUTables != nil {
-		out.Tables = m.GPUTables
+	if m.GPUTables == nil {
+		return m
 	}
+	out := *m
+	out.Tables, out.GPUTables = m.GPUTables, nil
 	return &out
 }
 
