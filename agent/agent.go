@@ -159,6 +159,8 @@ type Follower interface {
 // called.
 type Brought interface {
 	File(ctx context.Context, digest string) (path string, release func(), err error)
+	// Folder returns the folder of the downloaded files, and its size limit.
+	Folder() (dir string, limit tensor.Bytes)
 }
 
 // Agent is one node.
@@ -311,12 +313,11 @@ func (a *Agent) openSubsystems(ctx context.Context) (err error) {
 	}
 	a.guests = a.newGuestHost()
 	a.kernels = a.newKernelTrials()
-	uploads, _ := cfg.Brought.(rates.UploadFolder)
 	a.rates = rates.New(rates.Config{
 		NodeName: self.Name, EngineName: cfg.EngineName, Version: cfg.Version, Engine: cfg.Engine, Host: cfg.Host,
 		Calibrations: cfg.Calibrations, Measure: cfg.Measure, Fixed: cfg.FixedRates, Progress: cfg.Measuring, Log: a.log,
 		Session: a.session, PauseHashing: a.files.PauseHashing, Publish: a.publishDevice, OnFailure: a.handleFailure,
-		Acquire: a.acquireDevice, Idle: a.mayRecalibrate, Uploads: uploads, Memory: cfg.Memory,
+		Acquire: a.acquireDevice, Idle: a.mayRecalibrate, Uploads: cfg.Brought, Memory: cfg.Memory,
 	}, devices)
 	return nil
 }
