@@ -9,7 +9,6 @@ import (
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/internal/stepcache"
 	"github.com/distorch/distorch/agent/stage"
-	"github.com/distorch/distorch/model/footprint"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/graph/shares"
 	"github.com/distorch/distorch/model/tensor"
@@ -24,7 +23,7 @@ func (r *Run) planCache() (err error) {
 	c := &r.member.cfg.Stage
 	r.cacheLayout = make([]tensor.Bytes, 2, len(r.blocks)+2)
 	if c.Head {
-		r.cacheLayout[1] = footprint.Aligned(r.sized.CachedBytes(-1))
+		r.cacheLayout[1] = graph.Aligned(r.sized.CachedBytes(-1))
 		r.input, _ = graph.StepLayout(r.program)
 		r.steady = graph.StepInvariants{graph.LoRAStrength: true}
 	} else {
@@ -32,7 +31,7 @@ func (r *Run) planCache() (err error) {
 		r.steady = r.member.steady
 	}
 	for i, b := range r.blocks {
-		r.cacheLayout = append(r.cacheLayout, r.cacheLayout[i+1]+footprint.Aligned(r.sized.CachedBytes(b.run)))
+		r.cacheLayout = append(r.cacheLayout, r.cacheLayout[i+1]+graph.Aligned(r.sized.CachedBytes(b.run)))
 	}
 	return err
 }

@@ -12,7 +12,7 @@ import (
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/offload"
 	"github.com/distorch/distorch/agent/stage"
-	"github.com/distorch/distorch/model/footprint"
+	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/graph/columns"
 	"github.com/distorch/distorch/model/tensor"
 )
@@ -153,7 +153,7 @@ func (x *forward) allGather(ctx context.Context, part int) error {
 		done := make([]tensor.Bytes, ranks)
 		for _, p := range gather {
 			place := half + at[p.Rank] + done[p.Rank]
-			done[p.Rank] += footprint.Aligned(p.Bytes)
+			done[p.Rank] += graph.Aligned(p.Bytes)
 			switch own := p.Rank == g.first; {
 			case out && own:
 				k.last = stage.Copied(k.session.Copy(g.window, place, g.between[0], p.At, p.Bytes, k.last.Event()))

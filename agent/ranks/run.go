@@ -343,11 +343,11 @@ func (x *forward) next(p *columns.Part, k *rank) []engine.Binding {
 			}
 		case p.Run < 0 && i >= len(x.program.Runs[0].State):
 			b.Buffer, b.Offset = k.travel, travels
-			travels += footprint.Aligned(v.Bytes)
+			travels += graph.Aligned(v.Bytes)
 			out[i] = b
 			continue
 		}
-		at += footprint.Aligned(v.Bytes)
+		at += graph.Aligned(v.Bytes)
 		out[i] = b
 	}
 	return out

@@ -8,7 +8,7 @@ import (
 
 	"github.com/distorch/distorch/agent/internal/stepcache"
 	"github.com/distorch/distorch/agent/stage"
-	"github.com/distorch/distorch/model/footprint"
+	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
 )
 
@@ -28,7 +28,7 @@ func (r *Run) planCache() {
 			}
 		}
 		if r.cacheLayout[i] = r.cacheBytes; r.endsInvariant(i) {
-			r.cacheBytes += footprint.Aligned(r.parts[i].CachedBytes)
+			r.cacheBytes += graph.Aligned(r.parts[i].CachedBytes)
 		}
 	}
 	r.share = 1 - still/all

@@ -431,10 +431,10 @@ func TestKeepingKeysAndValues(t *testing.T) {
 		cfg.Session = session(t, 0)
 		block := cfg.Program.Runs[0]
 		rows := block.State[0].Bytes // of what stands before the picture
-		want := 2 * tensor.Bytes(cfg.Blocks) * footprint.Aligned(rows)
+		want := 2 * tensor.Bytes(cfg.Blocks) * graph.Aligned(rows)
 		if c.first {
 			cfg.Blocks, cfg.Tail = 1, false
-			want = 3 * footprint.Aligned(rows)
+			want = 3 * graph.Aligned(rows)
 		}
 		st := load(t, cfg, nil)
 		r, f := begin(t, cfg.Session, st, smallest(cfg.Program.Model))

@@ -11,7 +11,6 @@ import (
 
 	"github.com/distorch/distorch/agent/engine"
 	"github.com/distorch/distorch/agent/internal/stepcache"
-	"github.com/distorch/distorch/model/footprint"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
 )
@@ -237,7 +236,7 @@ func (r *Run) runSplit(k *cacheEntry, i int, weights engine.Buffer, bindings []e
 	for _, id := range p.Cached {
 		v := &p.Once.Values[id]
 		all = append(all, engine.Binding{Name: v.Name, Buffer: cached, Offset: at})
-		at += footprint.Aligned(v.Bytes)
+		at += graph.Aligned(v.Bytes)
 	}
 	own := len(all)
 	all, last = append(all, bindings...), after[0] // where there is nothing to do

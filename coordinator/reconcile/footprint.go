@@ -198,11 +198,11 @@ func weightSizesOf(p *graph.Program, s *graph.Segment, index int, stored map[str
 			if err != nil {
 				return weightSizes{}, fmt.Errorf("%s: weight %q: %w", s.Name, name, err)
 			}
-			out.file, out.stored = out.file+footprint.Aligned(n), out.stored+footprint.Aligned(n)
+			out.file, out.stored = out.file+graph.Aligned(n), out.stored+graph.Aligned(n)
 			if n = graph.Int8Bytes(packed); roles[i] != "" {
 				n = linear.PackedBytes(roles[i], w.Shape)
 			}
-			out.packed += footprint.Aligned(n)
+			out.packed += graph.Aligned(n)
 			continue
 		}
 		for _, x := range []struct {
@@ -214,7 +214,7 @@ func weightSizesOf(p *graph.Program, s *graph.Segment, index int, stored map[str
 			if err != nil {
 				return weightSizes{}, fmt.Errorf("%s: weight %q: %w", s.Name, name, err)
 			}
-			*x.to += footprint.Aligned(n)
+			*x.to += graph.Aligned(n)
 		}
 	}
 	return out, nil

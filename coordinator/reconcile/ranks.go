@@ -9,7 +9,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/distorch/distorch/model/footprint"
 	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/graph/columns"
 	"github.com/distorch/distorch/model/tensor"
@@ -175,7 +174,7 @@ func RankFootprint(p *graph.Program, stored map[string]tensor.DType, s StageShap
 	}
 	s.Ring = columns.Ring(parts, rank, cmp.Or(s.Ring, 2))
 	f, err := footprintOf(p, list, stored, s)
-	f.Scratch += footprint.Aligned(sized.Between)
+	f.Scratch += graph.Aligned(sized.Between)
 	return f, sized, err
 }
 

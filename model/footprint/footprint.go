@@ -210,9 +210,6 @@ func (s *Stage) Output(p *graph.Program) (graph.Layout, error) {
 	return graph.BoundaryLayout(p, s.First+s.Blocks)
 }
 
-// Aligned is graph.Aligned under its released name.
-func Aligned(n tensor.Bytes) tensor.Bytes { return graph.Aligned(n) }
-
 // panelRows is how many rows of a matrix the native engine packs together.
 const panelRows = 32
 
@@ -229,7 +226,7 @@ func InPanels(s tensor.Shape, compute tensor.DType) tensor.Shape {
 // Sum returns the total size of tensors that are laid out consecutively, with alignment.
 func Sum(ts []graph.Tensor) (n tensor.Bytes) {
 	for i := range ts {
-		n += Aligned(ts[i].Bytes)
+		n += graph.Aligned(ts[i].Bytes)
 	}
 	return n
 }

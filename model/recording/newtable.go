@@ -9,7 +9,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/distorch/distorch/model/footprint"
+	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/quantised"
 	"github.com/distorch/distorch/model/tensor"
 )
@@ -328,13 +328,13 @@ func (b *tableBuilder) measure(headroom float64) error {
 		b.Activation = max(b.Activation, g.activation())
 	}
 	grow := func(n tensor.Bytes) tensor.Bytes {
-		return footprint.Aligned(tensor.Bytes(float64(max(n, 1)) * headroom))
+		return graph.Aligned(tensor.Bytes(float64(max(n, 1)) * headroom))
 	}
 	l := b.Limits
 	b.Limits = limits{grow(l.Inputs), grow(l.State), grow(l.Arena), grow(l.Output)}
 	for i := range b.Weights {
 		if r := b.Weights[i].Recipe; r != nil {
-			b.Limits.Arena = max(b.Limits.Arena, footprint.Aligned(r.Piece.Peak))
+			b.Limits.Arena = max(b.Limits.Arena, graph.Aligned(r.Piece.Peak))
 		}
 	}
 	return nil

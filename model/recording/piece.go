@@ -7,7 +7,7 @@ import (
 	"encoding/json"
 	"slices"
 
-	"github.com/distorch/distorch/model/footprint"
+	"github.com/distorch/distorch/model/graph"
 	"github.com/distorch/distorch/model/tensor"
 )
 
@@ -53,7 +53,7 @@ type slot struct {
 func (g *Graph) arrange(memories []int) (slots []slot, size tensor.Bytes) {
 	for _, m := range memories {
 		slots = append(slots, slot{m, size})
-		size += footprint.Aligned(g.memory(m))
+		size += graph.Aligned(g.memory(m))
 	}
 	return slots, size
 }
