@@ -115,7 +115,7 @@ class Server:
         self.connections, self.closed = [], False
         self.gate = threading.Event()  # forwards wait for it
         self.replicas, self.demands = None, queue.Queue()  # without replicas, it lacks their route
-        self.about = {"node_protocol": 4, "limits": {"forward_bytes": 1 << 30}}  # more fields of GET /v1
+        self.about = {"node_protocol": 5, "limits": {"forward_bytes": 1 << 30}}  # more fields of GET /v1
         self.told = {}  # more metadata of each answer
         self.gate.set()
         self.entered = threading.Semaphore(0)

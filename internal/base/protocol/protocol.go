@@ -11,7 +11,7 @@ import "fmt"
 
 // Version is the protocol that this build speaks. Raise it with every change of the messages in proto, of the
 // transport's frames, of the operation set, or of what a message means.
-const Version = 4
+const Version = 5
 
 // Mismatch describes two processes whose protocols differ.
 type Mismatch struct {

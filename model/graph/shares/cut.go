@@ -424,9 +424,8 @@ type Sized struct {
 	tiles     Tiles        // nil without a coded state
 	checksums tensor.Bytes // their offset in the window, with a coded state
 
-	isSharded bool         // its cut comes from NewSharded
-	shard     *shard       // nil unless it comes from DividedModel.AtShard
-	signals   tensor.Bytes // the offset of the barrier's signals in a shard's window
+	shard   *shard       // nil unless it comes from DividedModel.AtShard
+	signals tensor.Bytes // the offset of the barrier's signals in a shard's window
 }
 
 type sizedRun struct{ entry, block *sizedBlock }
@@ -440,7 +439,7 @@ func (c *DividedModel) at(all *graph.Program, of *shard) (*Sized, error) {
 	if err != nil {
 		return nil, err
 	}
-	s := &Sized{Program: p, runs: make([]sizedRun, len(c.runs)), isSharded: c.isSharded, shard: of}
+	s := &Sized{Program: p, runs: make([]sizedRun, len(c.runs)), shard: of}
 	if s.omitted, err = tokensOf(p, c.omitted); err != nil {
 		return nil, err
 	}

@@ -76,14 +76,10 @@ func (t *Tail) Piece(own Span) (*Piece, error) {
 // OutputRanges returns the byte ranges that hold the rows of own in the result of the first part.
 func (t *Tail) OutputRanges(own Span) []ByteRange { return t.rows.outputRows(own) }
 
-// tailGraph returns the model's tail. With a coded state or shards, nodes that lead to no weights come last, so
-// that a tail with several streams can be divided too. Other groups may have members of an older
-// release, which divide only the original order.
+// tailGraph returns the model's tail, in which the nodes that lead to no weights come last. A tail with several
+// streams can then be divided too.
 func (s *Sized) tailGraph() *graph.Graph {
 	g := s.Program.Model.Tail
-	if !isCoded(s.Program) && !s.isSharded {
-		return &g
-	}
 	var first, last []graph.Node
 	needed := make([]bool, len(g.Values))
 	for _, n := range slices.Backward(g.Nodes) {

@@ -24,9 +24,6 @@ func TestSharedTailSendsLess(t *testing.T) {
 		if p.Model.HasCaches() {
 			continue // see TestParallelismRefusesCaches
 		}
-		if p.Model.Arch == "ltx2" { // It rearranges the video before the last audio layer.
-			continue
-		}
 		cut, err := shares.New(p, 2)
 		if err != nil {
 			t.Fatal(err)
