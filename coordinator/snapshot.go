@@ -13,6 +13,7 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/modelfiles"
 	"github.com/distorch/distorch/coordinator/internal/monitor"
 	"github.com/distorch/distorch/coordinator/internal/quarantine"
+	"github.com/distorch/distorch/coordinator/migrate"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/internal/base/panics"
 	"github.com/distorch/distorch/internal/base/plaintext"
@@ -33,8 +34,9 @@ type snapshotter struct {
 // snapshot converts the records that decisions are made from.
 func (sn *snapshotter) snapshot(st *store.State) reconcile.Snapshot {
 	s := reconcile.Snapshot{
-		Models: sn.graphs.ForPlanning(st), Blames: quarantine.ForPlanning(st), OnPanic: sn.guard.Report,
+		Models: sn.graphs.Models(st.Models), Blames: quarantine.ForPlanning(st), OnPanic: sn.guard.Report,
 	}
+	migrate.CompleteModels(s.Models, st)
 	names := modelfiles.Names(st)
 	for i := range s.Models {
 		m := &s.Models[i]

@@ -11,6 +11,6 @@
 //   - [Queue] gives delivered outputs their own records, adds the digests of batches, and erases a secret from
 //     the settings. It runs when a dispatcher's term begins, because a bucket may be unreachable at the start.
 //
-// Three old forms cannot be converted by those steps, so their owners call [ModelRecords], [ConnectionLine] and
-// [SetupState].
+// Some old forms cannot be converted by those steps, so their owners call [ModelRecords], [CompleteModels],
+// [CoordinatorRecord], [ConnectionLine] and [SetupState].
 package migrate

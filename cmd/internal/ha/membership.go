@@ -14,6 +14,7 @@ import (
 
 	"github.com/distorch/distorch/cmd/internal/hostport"
 	"github.com/distorch/distorch/coordinator"
+	"github.com/distorch/distorch/coordinator/migrate"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 	"github.com/distorch/distorch/transport/identity"
@@ -270,19 +271,11 @@ func (m *Membership) Register(ctx context.Context, st *store.Store, r *pb.Coordi
 	}
 	r.JoinedUnix = time.Now().Unix()
 	if old, err := store.Get(ctx, st, store.CoordinatorKey(r.Id)); err == nil {
-		inheritFields(r, old.Value)
+		r.JoinedUnix = old.Value.GetJoinedUnix()
+		migrate.CoordinatorRecord(r, old.Value)
 	}
 	_, err := store.Put(ctx, st, store.CoordinatorKey(r.Id), r)
 	return err
-}
-
-// inheritFields copies the fields of a coordinator's previous record that outlast a restart. Those include the
-// unknown fields, which hold the capability flags of protocol 1. During a rolling upgrade, a coordinator of that
-// protocol refuses recorded models, state bits and causal models unless every record has the flags. Queued prompts
-// that need them would fail.
-func inheritFields(r, previous *pb.CoordinatorRecord) {
-	r.JoinedUnix = previous.GetJoinedUnix()
-	r.ProtoReflect().SetUnknown(previous.ProtoReflect().GetUnknown())
 }
 
 func sameAddresses(a, b *pb.CoordinatorRecord) bool {

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"strings"
 	"sync"
 
 	"github.com/distorch/distorch/coordinator/internal/lru"
@@ -99,33 +98,6 @@ func (g *ModelCache) Models(records map[string]store.Entry[*pb.ModelRecord]) []r
 	}
 	g.byID = next
 	return out
-}
-
-// ForPlanning is Models for a whole state. A model whose record names no products gets those that one
-// of its holders names, and likewise its attention preference. Stored records may lack both. No migration can add
-// them, because they come from the file's header, and its node may be off.
-func (g *ModelCache) ForPlanning(st *store.State) []reconcile.Model {
-	models := g.Models(st.Models)
-	products, prefersInt8 := map[string]string{}, map[string]bool{}
-	for _, h := range st.Holders {
-		id := h.Value.GetModel()
-		products[id] = max(products[id], h.Value.GetProducts()) // The result must not depend on the order.
-		prefersInt8[id] = prefersInt8[id] || h.Value.GetPrefersInt8Attention()
-	}
-	for i := range models {
-		m := &models[i]
-		m.PrefersInt8Attention = m.PrefersInt8Attention || prefersInt8[m.ID]
-		if m.Products != nil || products[m.ID] == "" {
-			continue
-		}
-		if list, weights := strings.Split(products[m.ID], ","), st.Models[m.ID].Value.GetWeights(); len(list) == len(weights) {
-			m.Products = make(map[string]quantised.Product, len(list))
-			for k, w := range weights {
-				m.Products[w.GetName()] = quantised.Product(list[k])
-			}
-		}
-	}
-	return models
 }
 
 // ModelFromProto converts a model record. The result has a Problem if the model cannot be used.

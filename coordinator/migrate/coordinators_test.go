@@ -1,7 +1,7 @@
 // Copyright The distorch authors.
 // SPDX-License-Identifier: Apache-2.0
 
-package ha
+package migrate
 
 import (
 	"bytes"
@@ -21,11 +21,11 @@ func TestUpgradedRecordKeepsUnknownFields(t *testing.T) {
 	if err := proto.Unmarshal(field, previous); err != nil {
 		t.Fatal(err)
 	}
-	previous.JoinedUnix, previous.Version = 7, "old"
+	previous.Version = "old"
 	r := &pb.CoordinatorRecord{Version: "new"}
-	inheritFields(r, previous)
+	CoordinatorRecord(r, previous)
 	stored, err := proto.Marshal(r)
-	if err != nil || !bytes.HasSuffix(stored, field) || r.JoinedUnix != 7 || r.Version != "new" {
+	if err != nil || !bytes.HasSuffix(stored, field) || r.Version != "new" {
 		t.Errorf("the new record is %v (%v)", r, err)
 	}
 }
