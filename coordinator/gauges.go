@@ -4,7 +4,6 @@
 package coordinator
 
 import (
-	"cmp"
 	"maps"
 	"slices"
 
@@ -63,7 +62,7 @@ func forwardSeconds(p *pb.Plan) float64 {
 	for _, s := range p.GetStages() {
 		pipelines = max(pipelines, s.Pipeline+1)
 	}
-	forward := cmp.Or(f.GetForwardSeconds(), f.GetStepSeconds())
+	forward := f.GetForwardSeconds()
 	if p.GetObjective() == string(placement.ObjectiveThroughput) {
 		forward = max(forward, float64(pipelines)*f.GetStepSeconds())
 	}

@@ -26,7 +26,6 @@ func TestForwardSeconds(t *testing.T) {
 		{of(1, "pair", 6, 3), 3},
 		{of(2, "pair", 3, 3), 3},
 		{of(8, "throughput", 2, 15), 16},
-		{of(1, "latency", 3, 0), 3}, // by an older coordinator
 		{nil, 0},
 	} {
 		if got := forwardSeconds(c.plan); got != c.want {

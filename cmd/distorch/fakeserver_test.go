@@ -364,7 +364,7 @@ func (f *fakeServer) plan(s *pb.DeploymentSpec) *pb.Plan {
 			{Node: "n-a", NodeName: "a", Device: "cpu", Blocks: 3, Head: true, NumericsClass: "native/1/bf16", Forecast: &pb.StageForecast{ComputeSeconds: 0.5, HopSeconds: 0.01, PeakBytes: 10e6}},
 			{Node: "n-b", NodeName: "b", Device: "cpu", FirstBlock: 3, Blocks: 3, Tail: true, Stored: true, Slots: 2, NumericsClass: "native/1/bf16", Forecast: &pb.StageForecast{ComputeSeconds: 0.4, HopSeconds: 0.02, PeakBytes: 9e6}},
 		},
-		Forecast:    &pb.Forecast{StepSeconds: 0.94, PairSeconds: 1.5, ComputeSeconds: 0.9, HopSeconds: 0.04, LoadSeconds: 1},
+		Forecast:    &pb.Forecast{StepSeconds: 0.94, ForwardSeconds: 0.94, PairSeconds: 1.5, ComputeSeconds: 0.9, HopSeconds: 0.04, LoadSeconds: 1},
 		Unused:      []*pb.UnusedNode{{Node: "n-c", Reason: "does not have the file"}},
 		IfLost:      []*pb.NodeLoss{{Node: "n-a", Consequence: "continues at 9.8 s/it"}, {Node: "n-b", Consequence: "stops: 5.1 GB short"}},
 		Certificate: &pb.Certificate{Optimal: true, LowerBoundSeconds: 0.94}, Numerics: "equals one device (native/1)",
@@ -438,7 +438,7 @@ func (f *fakeServer) Plan(ctx context.Context, r *pb.PlanRequest) (*pb.PlanRespo
 	}
 	if r.Spec.Name == "moved" && r.Spec.Id != "" { // deployed when b was away
 		p := f.plan(r.Spec)
-		p.Stages, p.Forecast.StepSeconds = p.Stages[1:], 0.3
+		p.Stages, p.Forecast.StepSeconds, p.Forecast.ForwardSeconds = p.Stages[1:], 0.3, 0.3
 		return &pb.PlanResponse{Protocol: protocol.Version, Plan: p}, nil
 	}
 	switch r.Spec.Model {

@@ -6,7 +6,7 @@
 //
 // Three places record a version, and each has a step to version 2. Every earlier release can read the results.
 //
-//   - [State] adds the graph's digest to the plans of 0.1.0 in etcd.
+//   - [State] adds the graph's digest and the time of one forward to the plans of 0.1.0 in etcd.
 //   - [Directory] adds the failed node and device to the events of 0.2.0-beta.2 in the data directory.
 //   - [Queue] gives delivered outputs their own records, adds the digests of batches, and erases a secret from
 //     the settings. It runs when a dispatcher's term begins, because a bucket may be unreachable at the start.

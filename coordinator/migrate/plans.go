@@ -4,6 +4,7 @@
 package migrate
 
 import (
+	"cmp"
 	"context"
 	"errors"
 
@@ -43,6 +44,9 @@ func addPlanGraph(ctx context.Context, s *store.Store, plan store.Entry[*pb.Plan
 	}
 	if plan.Value.Graph = convert.ModelFromProto(id, model.Value).Digest; plan.Value.Graph == "" {
 		return nil
+	}
+	if f := plan.Value.GetForecast(); f != nil { // 0.1.0 stored only the time of a step.
+		f.ForwardSeconds = cmp.Or(f.ForwardSeconds, f.StepSeconds)
 	}
 	_, err = store.Update(ctx, s, key, plan.Value, plan.Revision)
 	return err

@@ -86,10 +86,11 @@ func (c *cluster) migration(self string) State {
 }
 
 func oldPlan(deployment string) *pb.Plan {
-	return &pb.Plan{Deployment: deployment, Model: "m", Epoch: 3, Stages: []*pb.Stage{{Node: "n", Blocks: 2}}}
+	return &pb.Plan{Deployment: deployment, Model: "m", Epoch: 3, Stages: []*pb.Stage{{Node: "n", Blocks: 2}}, Forecast: &pb.Forecast{StepSeconds: 2}}
 }
 
-// expect checks the version, and that the plans of the deployments have gained the digest and nothing else.
+// expect checks the version, and that the plans of the deployments have gained only the digest and the
+// time of one forward.
 func (c *cluster) expect(when string, version int, deployments ...string) {
 	c.t.Helper()
 	if r, err := c.store.Storage().Read(c.t.Context(), storageversion.Current); err != nil || r.Version != version || r.IsMigrating {
@@ -97,7 +98,7 @@ func (c *cluster) expect(when string, version int, deployments ...string) {
 	}
 	for _, name := range deployments {
 		want := oldPlan(name)
-		want.Graph = c.digest
+		want.Graph, want.Forecast.ForwardSeconds = c.digest, 2
 		if got, err := store.Get(c.t.Context(), c.store, store.PlanKey(name)); err != nil || !proto.Equal(got.Value, want) {
 			c.t.Errorf("%s: the plan is %v (%v), want %v", when, got.Value, err, want)
 		}

@@ -118,7 +118,7 @@ func Forecast(f *pb.Forecast) report.Forecast {
 	return report.Forecast{
 		Step: f.GetStepSeconds(), Pair: f.GetPairSeconds(), Compute: f.GetComputeSeconds(), Dequantise: f.GetExpandSeconds(),
 		Hop: f.GetHopSeconds(), Waiting: f.GetWaitingSeconds(), Load: f.GetLoadSeconds(), Switch: f.GetSwitchSeconds(),
-		Forward: cmp.Or(f.GetForwardSeconds(), f.GetStepSeconds()), // A stored plan may have only the step.
+		Forward: f.GetForwardSeconds(),
 	}
 }
 

@@ -65,7 +65,7 @@ func newCluster() *cluster {
 
 // planOf has the model's blocks on nodes, four each.
 func planOf(epoch uint64, class string, nodes ...string) *pb.Plan {
-	p := &pb.Plan{Deployment: "d", DeploymentId: "id", Epoch: epoch, Generation: 1, Numerics: "equals one device (native/1)", Forecast: &pb.Forecast{StepSeconds: 0.5}}
+	p := &pb.Plan{Deployment: "d", DeploymentId: "id", Epoch: epoch, Generation: 1, Numerics: "equals one device (native/1)", Forecast: &pb.Forecast{StepSeconds: 0.5, ForwardSeconds: 0.5}}
 	for i, n := range nodes {
 		p.Stages = append(p.Stages, &pb.Stage{Node: "n-" + n, NodeName: n, Device: "cpu", FirstBlock: uint32(4 * i), Blocks: 4, NumericsClass: class})
 	}

@@ -231,7 +231,7 @@ func (r Request) Forecast(p *pb.Plan) float64 {
 	if r.NeedsNegative() {
 		return p.GetForecast().GetPairSeconds()
 	}
-	return cmp.Or(p.GetForecast().GetForwardSeconds(), p.GetForecast().GetStepSeconds())
+	return p.GetForecast().GetForwardSeconds()
 }
 
 const endTimeout = 5 * time.Second

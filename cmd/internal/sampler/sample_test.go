@@ -54,7 +54,7 @@ func (e *endpoint) BeginRun(_ context.Context, r *pb.BeginRunRequest, _ ...grpc.
 		e.began = map[string][]string{}
 	}
 	e.began[r.Deployment] = append(e.began[r.Deployment], fmt.Sprint(r.Dims))
-	return &pb.BeginRunResponse{Run: r.Deployment, Plan: &pb.Plan{Forecast: &pb.Forecast{StepSeconds: 2, PairSeconds: 3}}}, nil
+	return &pb.BeginRunResponse{Run: r.Deployment, Plan: &pb.Plan{Forecast: &pb.Forecast{StepSeconds: 2, ForwardSeconds: 2, PairSeconds: 3}}}, nil
 }
 
 func (e *endpoint) PutConditioning(_ context.Context, r *pb.PutConditioningRequest, _ ...grpc.CallOption) (*pb.PutConditioningResponse, error) {

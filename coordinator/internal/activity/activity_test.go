@@ -24,7 +24,7 @@ const ms = int64(time.Millisecond)
 func testPlan(epoch uint64) *pb.Plan {
 	forecast := &pb.StageForecast{ComputeSeconds: 0.4, HopSeconds: 0.05}
 	return &pb.Plan{
-		DeploymentId: "id", Epoch: epoch, Forecast: &pb.Forecast{StepSeconds: 0.95, PairSeconds: 1.6},
+		DeploymentId: "id", Epoch: epoch, Forecast: &pb.Forecast{StepSeconds: 0.95, ForwardSeconds: 0.95, PairSeconds: 1.6},
 		Workload: &pb.Workload{Dims: map[string]int64{"width": 512}},
 		Stages: []*pb.Stage{
 			{NodeName: "den", Device: "cuda:0", Forecast: forecast},

@@ -27,7 +27,7 @@ func forecast(p *pb.Plan, forwards int) timeline.Timeline {
 		plan.Stages = append(plan.Stages, forecastStage(st))
 	}
 	if len(plan.Pipelines) == 1 { // the rest of a forward is the transfer of its input
-		plan.Pipelines[0].Forward = forwardSeconds(p)
+		plan.Pipelines[0].Forward = p.GetForecast().GetForwardSeconds()
 	}
 	objective, err := placement.ParseObjective(p.GetObjective())
 	if err != nil {
@@ -53,10 +53,6 @@ func forecastStage(st *pb.Stage) placement.Stage {
 	return out
 }
 
-func forwardSeconds(p *pb.Plan) float64 {
-	return cmp.Or(p.GetForecast().GetForwardSeconds(), p.GetForecast().GetStepSeconds())
-}
-
 // forecastSeconds returns the plan's forecast for as many forwards as the step had. It returns 0
 // if the run is smaller than the size that was planned for.
 func (s *step) forecastSeconds() float64 {
@@ -66,7 +62,7 @@ func (s *step) forecastSeconds() float64 {
 			return 0
 		}
 	}
-	one, n := forwardSeconds(p), len(s.answers)
+	one, n := p.GetForecast().GetForwardSeconds(), len(s.answers)
 	pair := cmp.Or(p.GetForecast().GetPairSeconds(), 2*one)
 	return timeline.Round(float64(n/2)*pair + float64(n%2)*one)
 }

@@ -31,7 +31,7 @@ func readyDeployment() (*store.State, *pb.DeploymentStatus) {
 		Ready: true,
 		Spec:  &pb.DeploymentSpec{Name: "flux", Id: "id", ModelName: "flux.safetensors"},
 		Plan: &pb.Plan{
-			Deployment: "flux", DeploymentId: "id", Epoch: 1, Forecast: &pb.Forecast{StepSeconds: 2},
+			Deployment: "flux", DeploymentId: "id", Epoch: 1, Forecast: &pb.Forecast{StepSeconds: 2, ForwardSeconds: 2},
 			Speedup: &pb.Speedup{NodeName: "a", Forward: 1.5, Pair: 1.8}, Numerics: "equals one device (native/1)",
 		},
 	}

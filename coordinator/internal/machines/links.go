@@ -99,7 +99,7 @@ func peerLink(r *pb.LinkRecord, peer string) *pb.PeerLink {
 // addPlan marks the links between consecutive stages, between the members of a stage, and from
 // donors of RAM.
 func (s linkSet) addPlan(name string, p *pb.Plan) {
-	forward := cmp.Or(p.GetForecast().GetForwardSeconds(), p.GetForecast().GetStepSeconds())
+	forward := p.GetForecast().GetForwardSeconds()
 	// use marks links, and charges the waiting time to the slowest of them.
 	use := func(seconds float64, links ...*Link) {
 		links = slices.DeleteFunc(links, func(l *Link) bool { return l == nil })

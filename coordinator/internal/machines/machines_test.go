@@ -45,7 +45,7 @@ func (in *Input) addMissing(names ...string) {
 }
 
 func (in *Input) deploy(name string, stages ...*pb.Stage) *pb.Plan {
-	p := &pb.Plan{DeploymentId: name, Stages: stages, Forecast: &pb.Forecast{StepSeconds: 1}}
+	p := &pb.Plan{DeploymentId: name, Stages: stages, Forecast: &pb.Forecast{StepSeconds: 1, ForwardSeconds: 1}}
 	in.Deployments = append(in.Deployments, &pb.DeploymentStatus{Spec: &pb.DeploymentSpec{Name: name}, Plan: p, Ready: len(stages) > 0})
 	return p
 }

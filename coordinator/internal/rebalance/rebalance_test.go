@@ -93,7 +93,7 @@ func TestIdle(t *testing.T) {
 			return []*pb.StageStats{{Node: "n-a", Forwards: 3}}
 		}
 		m := New(Config{Stats: stats})
-		plan := &pb.Plan{Epoch: 1, Stages: []*pb.Stage{{Node: "n-a"}}, Forecast: &pb.Forecast{StepSeconds: 60}}
+		plan := &pb.Plan{Epoch: 1, Stages: []*pb.Stage{{Node: "n-a"}}, Forecast: &pb.Forecast{StepSeconds: 60, ForwardSeconds: 60}}
 		st := &store.State{Plans: map[string]store.Entry[*pb.Plan]{"demo": {Value: plan}}}
 		if m.isIdle(t.Context(), st, "demo") {
 			t.Error("idle at once")

@@ -16,7 +16,7 @@ func TestPlanShowsComfyUIAlone(t *testing.T) {
 		"ComfyUI alone: no single PC has enough memory\n":                            {},
 	} {
 		var out strings.Builder
-		err := New(&pb.Plan{Forecast: &pb.Forecast{StepSeconds: 2}, ComfyuiAlone: alone}, nil).Write(&out)
+		err := New(&pb.Plan{Forecast: &pb.Forecast{StepSeconds: 2, ForwardSeconds: 2}, ComfyuiAlone: alone}, nil).Write(&out)
 		if err != nil || !strings.Contains(out.String(), want) {
 			t.Errorf("want %q: %v\n%s", want, err, &out)
 		}

@@ -31,7 +31,7 @@ type crowdedCluster struct {
 }
 
 func planOfSeconds(step float64) *pb.Plan {
-	return &pb.Plan{Stages: []*pb.Stage{{}}, StateBits: 3, Forecast: &pb.Forecast{StepSeconds: step}}
+	return &pb.Plan{Stages: []*pb.Stage{{}}, StateBits: 3, Forecast: &pb.Forecast{StepSeconds: step, ForwardSeconds: step}}
 }
 
 func (c *crowdedCluster) Plan(_ context.Context, r *pb.PlanRequest, _ ...grpc.CallOption) (*pb.PlanResponse, error) {
