@@ -365,8 +365,8 @@ func (f *fakeServer) plan(s *pb.DeploymentSpec) *pb.Plan {
 			{Node: "n-b", NodeName: "b", Device: "cpu", FirstBlock: 3, Blocks: 3, Tail: true, Stored: true, Slots: 2, NumericsClass: "native/1/bf16", Forecast: &pb.StageForecast{ComputeSeconds: 0.4, HopSeconds: 0.02, PeakBytes: 9e6}},
 		},
 		Forecast:    &pb.Forecast{StepSeconds: 0.94, ForwardSeconds: 0.94, PairSeconds: 1.5, ComputeSeconds: 0.9, HopSeconds: 0.04, LoadSeconds: 1},
-		Unused:      []*pb.UnusedNode{{Node: "n-c", Reason: "does not have the file"}},
-		IfLost:      []*pb.NodeLoss{{Node: "n-a", Consequence: "continues at 9.8 s/it"}, {Node: "n-b", Consequence: "stops: 5.1 GB short"}},
+		Unused:      []*pb.UnusedNode{{Node: "c", NodeId: "n-c", Reason: "does not have the file"}},
+		IfLost:      []*pb.NodeLoss{{Node: "a", NodeId: "n-a", Consequence: "continues at 9.8 s/it"}, {Node: "b", NodeId: "n-b", Consequence: "stops: 5.1 GB short"}},
 		Certificate: &pb.Certificate{Optimal: true, LowerBoundSeconds: 0.94}, Numerics: "equals one device (native/1)",
 	}
 	for _, l := range s.Loras {

@@ -139,7 +139,7 @@ func newSpecView(s *pb.DeploymentSpec) specView {
 func newDeploymentView(d *pb.DeploymentStatus, names map[string]string) deploymentView {
 	v := deploymentView{
 		Name: d.GetSpec().GetName(), Ready: d.Ready, Message: d.Message,
-		Spec: newSpecView(d.GetSpec()), Plan: planview.New(d.Plan, names), Observed: []observedView{},
+		Spec: newSpecView(d.GetSpec()), Plan: planview.New(d.Plan), Observed: []observedView{},
 		Holders: append([]string{}, d.Holders...), Copies: d.Copies, Faster: newFasterView(d.Faster, names),
 		Quarantines: view.Quarantines(d), Former: view.FormerPlan(d),
 	}

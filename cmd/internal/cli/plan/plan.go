@@ -146,7 +146,7 @@ func livePlan(env *cmdutil.Env, cmd *cobra.Command, f *planFlags, asked *pb.Depl
 	if err != nil {
 		return err
 	}
-	return writeAnswers(env, cmd, o, f, spec, answer)
+	return writeAnswers(env, cmd, f, spec, answer)
 }
 
 // planDeployment prints how a deployment would be placed now.
@@ -174,7 +174,7 @@ func planDeployment(env *cmdutil.Env, cmd *cobra.Command, name string, f *planFl
 	if err != nil {
 		return err
 	}
-	return writeAnswers(env, cmd, o, f, spec, answer)
+	return writeAnswers(env, cmd, f, spec, answer)
 }
 
 // ask sends the question to the coordinator.
@@ -190,7 +190,7 @@ func (f *planFlags) ask(cmd *cobra.Command, o *cmdutil.Client, spec *pb.Deployme
 }
 
 // writeAnswers prints a coordinator's plan, and in a table also that of the second model of a pair.
-func writeAnswers(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, f *planFlags, spec *pb.DeploymentSpec, answer *pb.PlanResponse) error {
+func writeAnswers(env *cmdutil.Env, cmd *cobra.Command, f *planFlags, spec *pb.DeploymentSpec, answer *pb.PlanResponse) error {
 	if err := deployspec.CheckFeasible(answer, spec); err != nil {
 		for _, rows := range [][]byte{answer.GetWhatIf(), answer.GetSecond().GetWhatIf()} {
 			if r, invalid := planner.ParseReport(rows); invalid == nil {
@@ -202,14 +202,10 @@ func writeAnswers(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, f *pl
 	if cmd.Flags().Changed("workload") { // otherwise the verdict states the request
 		deployspec.NoteDefaults(cmd.ErrOrStderr(), spec.GetWorkload().GetDims(), withoutReferences(answer.Plan.GetWorkload().GetDims()))
 	}
-	names, err := cmdutil.FetchNodeNames(cmd, o)
-	if err != nil {
+	if err := writeAnswer(env, f, answer); err != nil || answer.Second == nil || !f.isTable() {
 		return err
 	}
-	if err := writeAnswer(env, f, answer, names); err != nil || answer.Second == nil || !f.isTable() {
-		return err
-	}
-	return writeAnswer(env, f, answer.Second, names)
+	return writeAnswer(env, f, answer.Second)
 }
 
 // withoutReferences returns a workload without the sizes of its reference images.
@@ -222,8 +218,8 @@ func withoutReferences(words map[string]int64) map[string]int64 {
 }
 
 // writeAnswer prints a coordinator's plan in the same form as a plan for a cluster file.
-func writeAnswer(env *cmdutil.Env, f *planFlags, answer *pb.PlanResponse, names map[string]string) error {
-	v := planview.New(answer.Plan, names)
+func writeAnswer(env *cmdutil.Env, f *planFlags, answer *pb.PlanResponse) error {
+	v := planview.New(answer.Plan)
 	if len(answer.Report) == 0 {
 		if f.isTable() {
 			return v.Write(env.Stdout)

@@ -16,7 +16,7 @@ func TestPlanShowsComfyUIAlone(t *testing.T) {
 		"ComfyUI alone: no single PC has enough memory\n":                            {},
 	} {
 		var out strings.Builder
-		err := New(&pb.Plan{Forecast: &pb.Forecast{StepSeconds: 2, ForwardSeconds: 2}, ComfyuiAlone: alone}, nil).Write(&out)
+		err := New(&pb.Plan{Forecast: &pb.Forecast{StepSeconds: 2, ForwardSeconds: 2}, ComfyuiAlone: alone}).Write(&out)
 		if err != nil || !strings.Contains(out.String(), want) {
 			t.Errorf("want %q: %v\n%s", want, err, &out)
 		}
@@ -25,7 +25,7 @@ func TestPlanShowsComfyUIAlone(t *testing.T) {
 
 func TestPlanNamesItsPrecision(t *testing.T) {
 	var out strings.Builder
-	err := New(&pb.Plan{Precision: "comfyui"}, nil).Write(&out)
+	err := New(&pb.Plan{Precision: "comfyui"}).Write(&out)
 	if first, _, _ := strings.Cut(out.String(), "\n"); err != nil || !strings.HasSuffix(first, ", precision comfyui") {
 		t.Errorf("%v\n%s", err, &out)
 	}

@@ -18,7 +18,7 @@ func TestIslandIsShown(t *testing.T) {
 	}
 	plan := &pb.Plan{Stages: []*pb.Stage{{NodeName: "a", Device: "cpu", Blocks: 6, Split: "tensor", Sums: true, Members: []*pb.Member{member("a", 0.75), member("b", 0.25)}}}}
 	var out strings.Builder
-	if err := New(plan, nil).Write(&out); err != nil {
+	if err := New(plan).Write(&out); err != nil {
 		t.Fatal(err)
 	}
 	if want := "stage 0: tensor parallelism across a/cpu 75 % (14.0 GiB), b/cpu 25 % (4.7 GiB), with partial sums\n"; !strings.Contains(out.String(), want) {

@@ -4,7 +4,6 @@
 package planview
 
 import (
-	"cmp"
 	"fmt"
 	"io"
 	"slices"
@@ -63,8 +62,8 @@ type certificateView struct {
 	Gap        float64 `json:"gap"`
 }
 
-// New converts a plan. Names holds the node names, keyed by node id.
-func New(p *pb.Plan, names map[string]string) *Plan {
+// New converts a plan.
+func New(p *pb.Plan) *Plan {
 	if p == nil {
 		return nil
 	}
@@ -81,14 +80,11 @@ func New(p *pb.Plan, names map[string]string) *Plan {
 	if v.Workload == nil && v.Recorded != nil {
 		v.Workload = map[string]int64{}
 	}
-	node := func(known, id string) nodename.On {
-		return nodename.Of(cmp.Or(names[known], known), cmp.Or(id, known)) // A stored plan may have only the name or only the id.
-	}
 	for _, u := range p.Unused {
-		v.Unused = append(v.Unused, reasonView{node(u.Node, u.NodeId), u.Reason})
+		v.Unused = append(v.Unused, reasonView{nodename.Of(u.Node, u.NodeId), u.Reason})
 	}
 	for _, l := range p.IfLost {
-		v.IfLost = append(v.IfLost, reasonView{node(l.Node, l.NodeId), l.Consequence})
+		v.IfLost = append(v.IfLost, reasonView{nodename.Of(l.Node, l.NodeId), l.Consequence})
 	}
 	return v
 }

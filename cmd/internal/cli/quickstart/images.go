@@ -60,8 +60,8 @@ func (d *demoRun) printStatistics(request sampler.Request, results []*sampler.Re
 		last.Steps = append(last.Steps, r.Steps...)
 	}
 	p := &d.console.out
-	p.Err = errors.Join(p.Err, planview.New(last.Plan, nil).Write(p.W))
-	v := run.NewReport(request, &last, nil)
+	p.Err = errors.Join(p.Err, planview.New(last.Plan).Write(p.W))
+	v := run.NewReport(request, &last)
 	v.WriteTimes(p)
 	run.WriteAgents(p, v.Agents)
 }

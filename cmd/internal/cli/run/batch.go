@@ -58,11 +58,7 @@ type batchItem struct {
 }
 
 // sampleBatch makes several pictures, as many at once as keep all pipelines of the deployment busy.
-func sampleBatch(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, d *pb.DeploymentStatus, request sampler.Request, f *runFlags, format output.Format) error {
-	names, err := cmdutil.FetchNodeNames(cmd, o)
-	if err != nil {
-		return err
-	}
+func sampleBatch(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, d *pb.DeploymentStatus, request sampler.Request, f *runFlags, format output.Format) (err error) {
 	progress := output.NewProgress(env.Stderr)
 	if d.GetPlan() == nil { // a new deployment; its plan says how many to make at once
 		if d, err = deploy.WaitUsable(cmd.Context(), o, d.GetSpec(), progress); err != nil {
@@ -88,7 +84,7 @@ func sampleBatch(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, d *pb.
 		return err
 	}
 	if format == output.Table {
-		if err := planview.New(d.GetPlan(), names).Write(env.Stdout); err != nil {
+		if err := planview.New(d.GetPlan()).Write(env.Stdout); err != nil {
 			return err
 		}
 	}
@@ -104,7 +100,7 @@ func sampleBatch(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, d *pb.
 	}
 	views := []*Report{}
 	for i := range all {
-		views = append(views, NewReport(all[i].request, all[i].result, names))
+		views = append(views, NewReport(all[i].request, all[i].result))
 		views[i].Files = all[i].written()
 	}
 	return output.Write(env.Stdout, format, views)

@@ -127,11 +127,11 @@ type learnedView struct {
 	Event   string  `json:"event,omitempty"`
 }
 
-// NewReport summarises a finished run. Names holds the node names, keyed by node id.
-func NewReport(r sampler.Request, result *sampler.Result, names map[string]string) *Report {
+// NewReport summarises a finished run.
+func NewReport(r sampler.Request, result *sampler.Result) *Report {
 	v := &Report{
 		Deployment: r.Deployment, Model: r.Model.Name, Width: r.Width, Height: r.Height, Frames: r.Frames, Seed: r.Seed, Scheduler: string(r.Scheduler),
-		CFG: r.CFG, Guidance: r.Guidance, Plan: planview.New(result.Plan, names), Forecast: r.Forecast(result.Plan),
+		CFG: r.CFG, Guidance: r.Guidance, Plan: planview.New(result.Plan), Forecast: r.Forecast(result.Plan),
 		Median: cmdutil.Seconds(result.Median()), Numerics: result.Numerics, Digest: result.Digest, ParallelSteps: r.ParallelSteps,
 	}
 	for _, l := range r.LoRAs {

@@ -244,10 +244,6 @@ func sample(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, deployment 
 	if err := f.checkDecodable(cmd.Context(), request); err != nil {
 		return err
 	}
-	names, err := cmdutil.FetchNodeNames(cmd, o)
-	if err != nil {
-		return err
-	}
 	progress := output.NewProgress(env.Stderr)
 	defer progress.Done()
 	if request.State, err = f.stepFiles(cmd.Context(), request); err != nil {
@@ -265,7 +261,7 @@ func sample(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, deployment 
 	planned := format != output.Table
 	request.Planned = func(p *pb.Plan) {
 		if !planned {
-			planned, printing = true, planview.New(p, names).Write(env.Stdout)
+			planned, printing = true, planview.New(p).Write(env.Stdout)
 		}
 	}
 	views := []*Report{}
@@ -283,7 +279,7 @@ func sample(env *cmdutil.Env, cmd *cobra.Command, o *cmdutil.Client, deployment 
 			return fmt.Errorf("deployment %s: the same request gave two different images: digest %s, then %s", deployment, last.Digest, result.Digest)
 		}
 		last, request.State = result, nil
-		v := NewReport(request, result, names)
+		v := NewReport(request, result)
 		if one != nil {
 			v.Check = newCheckView(f.checkEvery, one, result)
 			o.SubmitQuality(cmd.Context(), v.Check.measurement(deployment))
