@@ -115,7 +115,7 @@ func testModelFiles(t *testing.T) {
 	}
 	put(c, store.SpecKey("0-made"), &pb.DeploymentSpec{Name: "0-made", Model: "m2", Client: "comfyui"}) // its client places it anew
 	put(c, store.PlanKey("0-made"), &pb.Plan{})
-	put(c, store.HolderKey("m1", "n1"), &pb.HolderRecord{Model: "m1", Node: "n1", Path: "/m/unet/flux.safetensors"})
+	put(c, store.HolderKey("m1", "n1"), &pb.HolderRecord{Model: "m1", Node: "n1", Path: "/m/unet/flux.safetensors", Paths: []string{"/m/unet/flux.safetensors"}})
 	put(c, store.SpecKey("unplanned"), &pb.DeploymentSpec{Name: "unplanned", Model: "m2"})
 	co := c.new("one:1")
 	if got := co.ModelFiles(); got != nil {

@@ -219,9 +219,13 @@ func put[T proto.Message](c *cluster, key store.Key[T], value T) {
 // join registers nodes that hold a model.
 func (c *cluster) join(model string, memory map[string]float64) {
 	c.Helper()
+	var paths []string
+	if record, err := store.Get(c.Context(), c.store, store.ModelKey(model)); err == nil {
+		paths = []string{record.Value.GetName()}
+	}
 	for name, m := range memory {
 		put(c, store.LinkKey("n-"+name), linkRecord(name))
-		put(c, store.HolderKey(model, "n-"+name), &pb.HolderRecord{Model: model, Node: "n-" + name})
+		put(c, store.HolderKey(model, "n-"+name), &pb.HolderRecord{Model: model, Node: "n-" + name, Paths: paths})
 		put(c, store.NodeKey("n-"+name), nodeRecord(name, m))
 	}
 }

@@ -58,7 +58,7 @@ func (c *modelCatalog) modelFiles() []ModelFile {
 		m := ModelFile{File: e.Value.GetName(), ID: id, Bytes: int64(e.Value.GetFileBytes()), MayHaveNamesake: hasUnlisted}
 		for of, holder := range st.Holders {
 			if of.Of == id && holder.Value.GetPath() != "" {
-				m.Paths = append(m.Paths, modelfiles.Paths(st, holder.Value)...)
+				m.Paths = append(m.Paths, holder.Value.GetPaths()...)
 				for _, n := range holder.Value.GetNames() {
 					m.Names = append(m.Names, n.GetName())
 				}

@@ -38,7 +38,7 @@ func testNames(t *testing.T) {
 		put(c, store.HolderKey(model, "n-"+node), &pb.HolderRecord{Model: model, Node: "n-" + node, Path: paths[0], Paths: paths})
 	}
 	hold("m1", "a", "/m/krea/"+file)
-	put(c, store.HolderKey("m2", "n-a"), &pb.HolderRecord{Model: "m2", Node: "n-a", Path: "/m/demo.safetensors"}) // the version before
+	put(c, store.HolderKey("m2", "n-a"), &pb.HolderRecord{Model: "m2", Node: "n-a", Path: "/m/demo.safetensors", Paths: []string{"/m/demo.safetensors"}})
 	hold("m2", "b", `D:\m\FLUX1-krea.safetensors`, `D:\m\copy of demo.safetensors`)
 	hold("l1", "a", "/m/loras/ink/style.safetensors")
 	hold("l2", "a", "/m/loras/oil/style.safetensors")
@@ -167,7 +167,7 @@ func testNodesLookBeforeANameIsUnknown(t *testing.T) {
 		}
 		if req.Names[0] == "fresh" {
 			put(c, store.ModelKey("m2"), modelRecord("m2", "fresh.safetensors", tiny, tensor.F32))
-			put(c, store.HolderKey("m2", "n-a"), &pb.HolderRecord{Model: "m2", Node: "n-a", Path: "/m/fresh.safetensors"})
+			put(c, store.HolderKey("m2", "n-a"), &pb.HolderRecord{Model: "m2", Node: "n-a", Path: "/m/fresh.safetensors", Paths: []string{"/m/fresh.safetensors"}})
 		}
 		return &pb.LookResponse{Unused: []*pb.UnusedFile{
 			{Node: "a", Path: "/m/tiny-nf4.safetensors", Reason: "NF4 of bitsandbytes"},
@@ -197,7 +197,7 @@ func testNodesLookBeforeANameIsUnknown(t *testing.T) {
 	// Known, and no node has it any more: they look too.
 	put(c, store.ModelKey("m4"), modelRecord("m4", "back.safetensors", tiny, tensor.F32))
 	co.cfg.Look = func(context.Context, string, string, *pb.LookRequest) (*pb.LookResponse, error) {
-		put(c, store.HolderKey("m4", "n-a"), &pb.HolderRecord{Model: "m4", Node: "n-a", Path: "/m/back.safetensors"})
+		put(c, store.HolderKey("m4", "n-a"), &pb.HolderRecord{Model: "m4", Node: "n-a", Path: "/m/back.safetensors", Paths: []string{"/m/back.safetensors"}})
 		return nil, errors.New("and then it went away")
 	}
 	res, err := co.Plan(op, &pb.PlanRequest{Spec: spec("", "back")})

@@ -54,7 +54,7 @@ func testPair(t *testing.T) {
 	c.video("w", "wide_low_noise.safetensors", wide)
 	put(c, store.ModelKey("f"), modelRecord("f", "flux.safetensors", tiny, tensor.F32))
 	c.join("h", map[string]float64{"a": 1e9})
-	put(c, store.HolderKey("l", "n-a"), &pb.HolderRecord{Model: "l", Node: "n-a", Path: "Wan2.2-T2V-A14B-LowNoise-Q8_0.gguf"})
+	put(c, store.HolderKey("l", "n-a"), &pb.HolderRecord{Model: "l", Node: "n-a", Path: "Wan2.2-T2V-A14B-LowNoise-Q8_0.gguf", Paths: []string{"Wan2.2-T2V-A14B-LowNoise-Q8_0.gguf"}})
 	co, op := c.new("one:1"), c.as(identity.RoleOperator)
 	deploy := func(s *pb.DeploymentSpec) error {
 		_, err := co.Deploy(op, &pb.DeployRequest{Spec: s})

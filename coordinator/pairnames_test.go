@@ -30,7 +30,7 @@ func (c *cluster) putPairFiles() {
 		} else {
 			put(c, store.ModelKey(id), &pb.ModelRecord{Id: id, Name: file, Architecture: lora.Architecture, PackedWeights: weights})
 		}
-		put(c, store.HolderKey(id, "n-a"), &pb.HolderRecord{Model: id, Node: "n-a", Path: "/m/" + file})
+		put(c, store.HolderKey(id, "n-a"), &pb.HolderRecord{Model: id, Node: "n-a", Path: "/m/" + file, Paths: []string{"/m/" + file}})
 	}
 }
 

@@ -30,7 +30,7 @@ func TestSimilarFileIsRefusedAfterFailedScan(t *testing.T) {
 }
 
 func TestModelFilesReportUnlistedFiles(t *testing.T) {
-	holder := &pb.HolderRecord{Model: "id", Node: "den", Path: "/srv/old/a.sft", Names: []*pb.FileName{{Name: "old/a.sft"}}}
+	holder := &pb.HolderRecord{Model: "id", Node: "den", Path: "/srv/old/a.sft", Paths: []string{"/srv/old/a.sft"}, Names: []*pb.FileName{{Name: "old/a.sft"}}}
 	c := modelCatalog{reader: &stateReader{state: &clusterstate.Follower{}}, indexer: &modelfiles.Indexer{}}
 	c.reader.lastRead.Store(&store.State{
 		Nodes:   map[string]store.Entry[*pb.NodeRecord]{"den": {Value: &pb.NodeRecord{Name: "den"}}},

@@ -169,7 +169,6 @@ type Plan struct {
 }
 
 // isForSpec reports whether the plan was made for this deployment and this generation of its spec.
-// A stored plan that lacks the spec's options was not, and must be made again.
 func (p *Plan) isForSpec(s *Spec) bool {
-	return p.DeploymentID == s.ID && p.Generation == s.Generation && p.StateBits == s.StateBits && p.Causal == s.Causal
+	return p.DeploymentID == s.ID && p.Generation == s.Generation
 }

@@ -38,7 +38,7 @@ func (s *ActivityService) ListActivities(ctx context.Context, _ *pb.ListActiviti
 }
 
 // Activities returns the JSON of each other coordinator's activities. The entry of a coordinator
-// that is unreachable or older is nil.
+// that is unreachable is nil.
 func (r *Relay) Activities(ctx context.Context) [][]byte {
 	return askOthers(ctx, r, r.members.Records(), func(ctx context.Context, conn *grpc.ClientConn) ([]byte, error) {
 		res, err := pb.NewActivityServiceClient(conn).ListActivities(ctx, &pb.ListActivitiesRequest{})

@@ -94,7 +94,7 @@ func (c *Index) Copies(file string) []*pb.ModelCopy {
 			all = append(all, copy)
 			blocks[copy] = o.GetBlocks()
 		}
-		first.Paths = slices.DeleteFunc(slices.Clone(Paths(c.st, h)), func(p string) bool { return other[p] })
+		first.Paths = slices.DeleteFunc(slices.Clone(h.GetPaths()), func(p string) bool { return other[p] })
 		for _, copy := range all {
 			if common != "" && copy.Content == common {
 				right = blocks[copy]

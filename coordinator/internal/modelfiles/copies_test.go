@@ -19,7 +19,7 @@ func heldBy(contents map[string]string) *store.State {
 		Models: map[string]store.Entry[*pb.ModelRecord]{"m": {Value: &pb.ModelRecord{Id: "m", Name: "flux", FileBytes: 200}}},
 	}
 	for node, c := range contents {
-		h := &pb.HolderRecord{Model: "m", Node: node, Path: "/" + node + "/flux", Content: c, HashedBytes: 50}
+		h := &pb.HolderRecord{Model: "m", Node: node, Path: "/" + node + "/flux", Paths: []string{"/" + node + "/flux"}, Content: c, HashedBytes: 50}
 		if c != "" {
 			h.HashedBytes = 0
 			h.Blocks = []*pb.ContentBlock{{Name: "", Digest: []byte("same")}, {Name: "blocks.1", Digest: []byte(c)}}

@@ -72,11 +72,11 @@ func (c *Index) InFolder(kind string) (out []naming.Model) {
 		}
 		m := naming.Model{ID: id, Name: r.GetName()}
 		for _, node := range c.Holders[id] {
-			m.Paths = append(m.Paths, Paths(c.st, c.st.Holders[store.NodeOf{Of: id, Node: node}].Value)...)
+			m.Paths = append(m.Paths, c.st.Holders[store.NodeOf{Of: id, Node: node}].Value.GetPaths()...)
 		}
 		slices.Sort(m.Paths)
 		// The record keeps the name under which the file was first seen, also after it was renamed.
-		if !slices.ContainsFunc(m.Paths, func(path string) bool { return naming.Base(path) == m.Name }) {
+		if len(m.Paths) > 0 && !slices.ContainsFunc(m.Paths, func(path string) bool { return naming.Base(path) == m.Name }) {
 			m.Name = naming.Base(m.Paths[0])
 		}
 		out = append(out, m)

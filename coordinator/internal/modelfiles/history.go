@@ -93,7 +93,7 @@ func newHistory(uses map[nameUse]useState) *pb.FileNameHistory {
 }
 
 // mayReplace reports whether the model next has a name that the model id had for a file name. It is
-// also true if the names of either are not known, as in the stored records of a node that has been off since an upgrade.
+// also true if the names of either are not known, as for a hidden file.
 func (o Originals) mayReplace(next, id, file string) bool {
 	isKnown := false
 	for kind, e := range o.histories {

@@ -39,7 +39,7 @@ func indexOriginals(st *store.State) Originals {
 		if isOpaque(st, of.Of) {
 			continue
 		}
-		for _, path := range Paths(st, e.Value) {
+		for _, path := range e.Value.GetPaths() {
 			o.byName[naming.Base(path)] = append(o.byName[naming.Base(path)], naming.Model{ID: of.Of, Paths: []string{path}})
 		}
 	}
@@ -206,7 +206,7 @@ func List(st *store.State) []naming.Model {
 	held, originals := map[string][]string{}, indexOriginals(st)
 	for of, e := range st.Holders {
 		if !originals.isRenamed(e.Value) {
-			held[of.Of] = append(held[of.Of], Paths(st, e.Value)...)
+			held[of.Of] = append(held[of.Of], e.Value.GetPaths()...)
 		}
 	}
 	out := make([]naming.Model, 0, len(st.Models))
@@ -216,15 +216,6 @@ func List(st *store.State) []naming.Model {
 		}
 	}
 	return out
-}
-
-// Paths returns the paths of a node's files of a model. The stored record of a node that has been off since an
-// upgrade may have only one.
-func Paths(st *store.State, h *pb.HolderRecord) []string {
-	if len(h.GetPaths()) > 0 {
-		return h.GetPaths()
-	}
-	return []string{cmp.Or(h.GetPath(), st.Models[h.GetModel()].Value.GetName())}
 }
 
 // Names returns the display names of the models, by id.

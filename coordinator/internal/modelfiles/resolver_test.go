@@ -93,7 +93,7 @@ func TestMissingFileIsNotReplaced(t *testing.T) {
 			t.Errorf("%s is replaced by %s", name, next)
 		}
 
-		cached := &pb.HolderRecord{Model: "old", Node: "b", Path: "/weights/old/x.sft", Cached: true}
+		cached := &pb.HolderRecord{Model: "old", Node: "b", Path: "/weights/old/x.sft", Paths: []string{"/weights/old/x.sft"}, Cached: true}
 		f.st.Holders[store.NodeOf{Of: "old", Node: "b"}] = store.Entry[*pb.HolderRecord]{Value: cached}
 		f.expect(map[string]string{name: "old"})
 

@@ -19,7 +19,6 @@ import (
 	"github.com/distorch/distorch/coordinator/internal/health"
 	"github.com/distorch/distorch/coordinator/reconcile"
 	"github.com/distorch/distorch/coordinator/view"
-	"github.com/distorch/distorch/internal/base/backoff"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 	"github.com/distorch/distorch/store"
 )
@@ -135,8 +134,7 @@ func ofDeployment(st *store.State, spec *pb.DeploymentSpec, now time.Time) (out 
 		if kind != health.Unreachable && kind != health.Link && subject != spec.GetId() && !ownFile || !InForce(st, health.Key{Node: r.GetNode(), Subject: subject}) {
 			continue
 		}
-		// The writer's clock may be wrong, and an older one recorded no duration.
-		duration := cmp.Or(r.GetDuration().AsDuration(), backoff.First)
+		duration := r.GetDuration().AsDuration() // It bounds the time left, because the writer's clock may be wrong.
 		left := min(max(time.Unix(r.GetSinceUnix(), 0).Add(duration).Sub(now), 0), duration)
 		out = append(out, &pb.Quarantine{
 			Node: r.GetNode(), NodeName: clusterstate.NodeName(st, r.GetNode()), Kind: string(kind), Reason: reason(st, kind, r),
