@@ -111,7 +111,7 @@ func TestMixedFigures(t *testing.T) {
 	for _, want := range []string{
 		"home: total wait ÷ the dispatcher's | 0.750 | ≤ 0.8 | alone 100.0 s, dispatcher 80.0 s, distorch 60.0 s; agents' GPU time 3.0 s; other programs used 0.50 cores",
 		"home: total wait ÷ ComfyUI alone | 0.600 |  | 60.0 s and 100.0 s",
-		"home: worst Run ÷ ComfyUI alone | 1.200 | ≤ 1.05 (missed) | 6.0 s and 5.0 s; second text: here",
+		"home: worst Run ÷ ComfyUI alone | 1.200 |  | 6.0 s and 5.0 s; second text: here",
 		"| ComfyUI 0.90 GB, ComfyUI's child 0.50 GB",
 	} {
 		if !strings.Contains(rows, want) {

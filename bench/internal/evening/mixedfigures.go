@@ -14,9 +14,6 @@ import (
 	"github.com/distorch/distorch/bench/internal/harness"
 )
 
-// maxWorstRun is the target for each Run's wait ÷ its wait in ComfyUI alone.
-const maxWorstRun = 1.05
-
 // routeHistory is the part of ComfyUI's history that names the routes, by prompt id.
 type routeHistory map[string]routeEntry
 
@@ -118,9 +115,8 @@ func (r mixedReport) reportWaits(results []playedRun) {
 	}
 	r.Row(s.title+": total wait ÷ ComfyUI alone", fmt.Sprintf("%.3f", total/alone), "",
 		"%.1f s and %.1f s; each Run: %.1f", total, alone, waits)
-	worstTarget := harness.Target{Want: maxWorstRun, IsMax: true}
 	worst := findWorstRun(waits, r.alone.Waits)
-	r.Figure(s.title+": worst Run ÷ ComfyUI alone", waits[worst]/r.alone.Waits[worst], worstTarget,
+	r.Ratio(s.title+": worst Run ÷ ComfyUI alone", waits[worst]/r.alone.Waits[worst],
 		"%.1f s and %.1f s; %s: %s", waits[worst], r.alone.Waits[worst], r.runs[worst].title, strings.Join(results[worst].routes, ", "))
 }
 

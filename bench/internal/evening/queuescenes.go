@@ -64,7 +64,7 @@ func dispatchScenes() []dispatchScene {
 		},
 		{
 			name: "four-pcs", title: "SDXL, four PCs",
-			pcs: slices.Concat(twoPCs, twoPCs), workload: plainSDXL, prompts: 32, minShare: 0.9,
+			pcs: slices.Concat(twoPCs, twoPCs), workload: plainSDXL, prompts: 32,
 		},
 		{
 			name: "fast-gpus", title: "SDXL, two PCs with an RTX 4090",

@@ -53,7 +53,7 @@ func (setup routeHousehold) measure(ctx context.Context, o *harness.Options, r *
 	}
 	alone := map[string][]float64{}
 	for _, s := range setup.scenes {
-		if s.minGain == 0 {
+		if s.prompts == 0 {
 			continue
 		}
 		if alone[s.name], err = s.readAloneSeconds(ctx, o, setup.pcs[0][0], files); err != nil {
@@ -121,9 +121,8 @@ func (h *eveningHome) runRouteScene(ctx context.Context, r routeReport, alone []
 	if err != nil {
 		return fmt.Errorf("the first Run: %w", err)
 	}
-	if s.minGain == 0 {
-		r.reportFirstRun(first)
-		return nil
+	if s.prompts == 0 {
+		return r.reportFirstRun(first)
 	}
 	r.Note("the first Run took %.1f s; %s", first.seconds[0], first.describe())
 	h.awaitIdle(ctx)

@@ -70,10 +70,19 @@ func TestRouteFigures(t *testing.T) {
 	reportAs("node", routeScene{}).reportCFGSplit([]float64{10}, []float64{9, 6, 5})
 	reportAs("silent", routeScene{minGain: 0.99}).reportGain([]float64{20}, warm, newResult(unchangedCounters{}))
 	reportAs("remote", routeScene{}).reportRestart(newResult(unchangedCounters{agentSeconds: [2]float64{0, 1}}))
-	reportAs("local", routeScene{}).reportFirstRun(newResult(unchangedCounters{forwards: 2}))
 	split := routeScene{forbidsLoading: true}
-	reportAs("split", split).reportFirstRun(newResult(unchangedCounters{agentSeconds: bothPCs}))
-	reportAs("loaded", split).reportFirstRun(newResult(unchangedCounters{agentSeconds: bothPCs, loads: 1}))
+	if err := reportAs("split", split).reportFirstRun(newResult(unchangedCounters{agentSeconds: bothPCs})); err != nil {
+		t.Error(err)
+	}
+	for name, counters := range map[string]unchangedCounters{
+		"a local step": {agentSeconds: bothPCs, forwards: 2},
+		"a local load": {agentSeconds: bothPCs, loads: 1},
+		"one PC":       {agentSeconds: [2]float64{0, 1}},
+	} {
+		if reportAs(name, split).reportFirstRun(newResult(counters)) == nil {
+			t.Errorf("a first Run with %s gives no error", name)
+		}
+	}
 	if got, want := warm.describeRoute(), `route together: "It is faster."; Together 5.0 s (measured)`; !strings.HasPrefix(got, want) {
 		t.Errorf("the route is described as %s, want %s", got, want)
 	}
@@ -83,9 +92,7 @@ func TestRouteFigures(t *testing.T) {
 		"node: wait with MultiGPU CFG Split ÷ without | 0.600 |",
 		"silent: gain | 1.000 | ≥ 0.99 |",
 		"remote: local steps after a restart | 0 |  |",
-		"local: the first Run | 20.0 s | no local step (missed) |",
-		"split: the first Run | 20.0 s | no local load, both PCs |",
-		"loaded: the first Run | 20.0 s | no local load, both PCs (missed) |",
+		"split: the first Run | 20.0 s |  | ComfyUI had 0 loads",
 	} {
 		if !strings.Contains(rows, want) {
 			t.Errorf("no row has %q:\n%s", want, rows)

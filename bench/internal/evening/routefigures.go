@@ -58,16 +58,17 @@ func (r routeReport) reportRestart(result routeResult) {
 		"the first Run took %.1f s; %s", result.seconds[0], result.describe())
 }
 
-// reportFirstRun reports a prompt that has saved its result. It must not have sampled on ComfyUI's own model, or the
-// scene has not tested anything.
-func (r routeReport) reportFirstRun(result routeResult) {
-	goal := "no local step"
-	isMet := result.forwards == 0
-	if r.scene.forbidsLoading {
-		goal = "no local load, both PCs"
-		isMet = isMet && result.loads == 0 && min(result.agentSeconds[0], result.agentSeconds[1]) > 0
-	}
-	r.Row(r.label+": the first Run", fmt.Sprintf("%.1f s", result.seconds[0]), harness.Verdict(goal, isMet),
-		"ComfyUI had %d loads, %d steps and %d out-of-memory errors; %s",
+// reportFirstRun reports a prompt that has saved its result. It returns an error if that prompt ran on ComfyUI's own
+// model, because the scene has then tested nothing.
+func (r routeReport) reportFirstRun(result routeResult) error {
+	details := fmt.Sprintf("ComfyUI had %d loads, %d steps and %d out-of-memory errors; %s",
 		result.loads, result.forwards, result.memoryErrors, result.describe())
+	if result.forwards > 0 {
+		return fmt.Errorf("the prompt must have no local step: %s", details)
+	}
+	if r.scene.forbidsLoading && (result.loads > 0 || min(result.agentSeconds[0], result.agentSeconds[1]) == 0) {
+		return fmt.Errorf("the prompt must run on both PCs, without a local load: %s", details)
+	}
+	r.Row(r.label+": the first Run", fmt.Sprintf("%.1f s", result.seconds[0]), "", "%s", details)
+	return nil
 }

@@ -14,12 +14,12 @@ type routeHousehold struct {
 	scenes      []routeScene
 }
 
-// routeScene is one workflow. A scene without minGain has one prompt, which must run although ComfyUI alone cannot.
+// routeScene is one workflow. A scene without timed prompts has one prompt, which must run although ComfyUI alone cannot.
 type routeScene struct {
 	name, title string // -parts selects by the name
 	workload    workload
 	prompts     int     // that are timed, after the first one
-	minGain     float64 // distorch's speed ÷ that of ComfyUI alone
+	minGain     float64 // the target for distorch's speed ÷ that of ComfyUI alone; 0 is none
 
 	hasCFGSplit    bool // ComfyUI's node MultiGPU CFG Split is a further baseline.
 	restarts       bool // After a restart, ComfyUI's GPU must compute no step.
@@ -36,7 +36,7 @@ func routeHouseholds() []routeHousehold {
 	wan := workload{model: "distilled-wan"}
 	small := scaledMemory{gpuMiB: 6 << 10, ram: 5e9}
 	guidance := routeScene{name: "guidance", title: "SDXL with guidance", workload: sdxl, prompts: 3, minGain: 1.7}
-	ofFour := routeScene{name: "batch", title: "a batch of four with klein", workload: batch, prompts: 3, minGain: 1.7}
+	ofFour := routeScene{name: "batch", title: "a batch of four with klein", workload: batch, prompts: 3}
 	besideCFGSplit := guidance
 	besideCFGSplit.hasCFGSplit = true
 	return []routeHousehold{{

@@ -16,8 +16,8 @@ const (
 	// These are the usable MB/s of a slot.
 	pcie4x8 = 13_000
 	pcie3x4 = 3_200
-	// noLoss is the target of a prompt that need not gain.
-	noLoss = 0.98
+	// noLoss marks a prompt without a target of its own. The worst case in figures.toml covers all prompts.
+	noLoss = 0
 )
 
 // singleHousehold is one PC whose user runs one prompt at a time from unchanged templates, each with a new text.
@@ -33,7 +33,7 @@ type singleHousehold struct {
 // singleScene is a sequence of prompts with one model. Before the first one, no file of that model is in RAM.
 type singleScene struct {
 	model eveningModel // -parts selects by its name
-	// minGains has the target of each prompt, or 0 for none. The last prompt is the warm one.
+	// minGains has the target of each prompt, or noLoss. The last prompt is the warm one.
 	minGains []float64
 }
 

@@ -41,6 +41,7 @@ const (
 type Data struct {
 	Headlines   []Headline   `toml:"headline,omitempty"`
 	Comparisons []Comparison `toml:"comparison,omitempty"`
+	WorstCases  []WorstCase  `toml:"worst_case,omitempty"`
 	Tables      []*Table     `toml:"table"`
 }
 
@@ -78,6 +79,15 @@ type Comparison struct {
 	Times string `toml:"times"` // as in Headline, but {baseline} is required
 	// Tolerance is the fraction by which a time may exceed its baseline without being listed.
 	Tolerance float64 `toml:"tolerance,omitempty"`
+}
+
+// WorstCase is one target for many rows, also of several commands. The worst of their values must meet it.
+type WorstCase struct {
+	Title   string  `toml:"title"`
+	Section string  `toml:"section"`
+	Row     string  `toml:"row"` // a regular expression for the whole name
+	Limit   float64 `toml:"limit"`
+	IsMax   bool    `toml:"is_max,omitempty"` // no value may be above Limit, instead of below it
 }
 
 // Table has the runs that share a method.

@@ -87,6 +87,54 @@ func TestDataIsComplete(t *testing.T) {
 	}
 }
 
+// TestFewFiguresHaveATarget keeps the list of targets short enough to be read.
+func TestFewFiguresHaveATarget(t *testing.T) {
+	const maxTargets = 45
+	d, err := Load(repositoryRoot)
+	if err != nil {
+		t.Fatal(err)
+	}
+	entries, err := d.listEntries()
+	if err != nil {
+		t.Fatal(err)
+	}
+	own, worstCases, err := d.listTargets(entries)
+	if n := len(own) + len(worstCases); err != nil || n > maxTargets {
+		t.Errorf("%s has %d targets (%v), want at most %d; keep those that users notice, or let rows share a worst_case", DataFile, n, err, maxTargets)
+	}
+}
+
+func TestWorstCaseJudgesTheWorstSelectedRow(t *testing.T) {
+	entries := []*entry{
+		{Row: Row{Name: "a: gain", Value: "1.5"}, section: "One", reason: "A best case."},
+		{Row: Row{Name: "b: gain", Value: "0.9"}, section: "One"},
+		{Row: Row{Name: "c: gain", Value: "1.2"}, section: "One"},
+		{Row: Row{Name: "d: RAM", Value: "0.1 GB"}, section: "One"},
+		{Row: Row{Name: "e: gain", Value: "0.2"}, section: "Two"},
+	}
+	for _, c := range []struct {
+		row          string
+		limit        float64
+		isMax        bool
+		want, reason string
+	}{
+		{".*: gain", 0.98, false, "worst | 0.9 | ≥ 0.98 (missed) | b: gain", ""},
+		{"[bc]: gain", 0.9, false, "worst | 0.9 | ≥ 0.9 | b: gain", ""},
+		{"[bc]: gain", 1.05, true, "worst | 1.2 | ≤ 1.05 (missed) | c: gain", ""},
+		{".*: gain", 0.8, false, "worst | 0.9 | ≥ 0.8 (missed) | b: gain", "A best case."},
+	} {
+		worst, err := WorstCase{"worst", "One", c.row, c.limit, c.isMax}.findWorst(entries)
+		if err != nil || worst.String() != c.want || worst.reason != c.reason {
+			t.Errorf("%+v: got %+v, %v", c, worst, err)
+		}
+	}
+	for _, row := range []string{"renamed", "d: RAM"} {
+		if _, err := (WorstCase{Section: "One", Row: row}).findWorst(entries); err == nil {
+			t.Errorf("the selector %q gives no error", row)
+		}
+	}
+}
+
 // TestReplaceRows checks that a command's rows replace its former ones on every hardware and stay with
 // their method, that other rows stay, and that the rows of a new command come last.
 func TestReplaceRows(t *testing.T) {

@@ -109,6 +109,11 @@ func (d *Data) renderPages(root string) (map[string]string, error) {
 	if err != nil {
 		return nil, err
 	}
+	own, worstCases, err := d.listTargets(entries)
+	if err != nil {
+		return nil, err
+	}
+	targets := slices.Concat(own, worstCases)
 	readme, err := os.ReadFile(filepath.Join(root, ReadmePage))
 	if err != nil {
 		return nil, err
@@ -119,11 +124,11 @@ func (d *Data) renderPages(root string) (map[string]string, error) {
 	}
 	summary := replaceBlock(string(oldSummary), "main figures", mainTable)
 	summary = replaceBlock(summary, "slower cases", slowerTable)
-	summary = replaceBlock(summary, "missed targets", renderMissCount(entries))
+	summary = replaceBlock(summary, "missed targets", renderMissCount(targets))
 	return map[string]string{
 		ReadmePage:  replaceBlock(string(readme), "times", readmeTable),
 		SummaryPage: summary,
-		detailsPage: d.renderDetails(entries) + "\n## Missed targets\n\n" + renderMisses(entries),
+		detailsPage: d.renderDetails(entries) + renderWorstCases(worstCases) + "\n## Missed targets\n\n" + renderMisses(targets),
 	}, nil
 }
 
@@ -141,29 +146,21 @@ func replaceBlock(page, name, text string) string {
 }
 
 // renderMissCount returns the sentence of SummaryPage that counts the missed targets.
-func renderMissCount(entries []*entry) string {
-	var targets, misses int
-	for _, e := range entries {
-		if e.Target != "" {
-			targets++
-		}
+func renderMissCount(targets []*entry) string {
+	misses := 0
+	for _, e := range targets {
 		if e.isMissed() {
 			misses++
 		}
 	}
 	return fmt.Sprintf("Of %d figures with a target, [%d count as missed](%s#missed-targets).\n",
-		targets, misses, detailsLink)
+		len(targets), misses, detailsLink)
 }
 
 // renderMisses returns a table of the rows that miss by their value, and one of those with a favourable method.
-func renderMisses(entries []*entry) string {
+func renderMisses(targets []*entry) string {
 	var byValue, byMethod []string
-	targets := 0
-	for _, e := range entries {
-		if e.Target == "" {
-			continue
-		}
-		targets++
+	for _, e := range targets {
 		benchmark := e.linkBenchmark("")
 		target := strings.TrimSuffix(e.Target, MissedSuffix)
 		if e.reason != "" {
@@ -173,7 +170,7 @@ func renderMisses(entries []*entry) string {
 		}
 	}
 	text := fmt.Sprintf("Of %d figures with a target, %d miss it:\n\n| benchmark | figure | measured | target |\n|---|---|--:|---|\n%s",
-		targets, len(byValue), strings.Join(byValue, ""))
+		len(targets), len(byValue), strings.Join(byValue, ""))
 	if len(byMethod) > 0 {
 		text += fmt.Sprintf("\nAnother %d count as missed whatever their value, because their method is favourable:\n\n"+
 			"| benchmark | figure | measured | target | reason |\n|---|---|--:|---|---|\n%s", len(byMethod), strings.Join(byMethod, ""))
@@ -181,7 +178,7 @@ func renderMisses(entries []*entry) string {
 	return text
 }
 
-// renderDetails returns detailsPage without its missed targets. entries is the result of listEntries.
+// renderDetails returns detailsPage without its worst cases and missed targets. entries is the result of listEntries.
 func (d *Data) renderDetails(entries []*entry) string {
 	var page strings.Builder
 	page.WriteString(detailsHeader)

@@ -324,7 +324,7 @@ func (g *gpuBench) overlap(ctx context.Context, e *torchengine.Engine, streamed 
 		return err
 	}
 	step := g.streamed
-	g.r.Figure("streamed step ÷ max(compute, transfer)", float64(step)/float64(max(g.compute, alone)), harness.Target{Want: 1.05, IsMax: true},
+	g.r.Ratio("streamed step ÷ max(compute, transfer)", float64(step)/float64(max(g.compute, alone)),
 		"%s for %v a step; compute alone %s, transfer alone %s (%.1f GB/s), their sum %s", harness.Seconds(step), streamed, harness.Seconds(g.compute), harness.Seconds(alone),
 		float64(streamed)/alone.Seconds()/1e9, harness.Seconds(g.compute+alone))
 	return nil

@@ -56,7 +56,7 @@ func MeasureBlocks(ctx context.Context, o *harness.Options, r *harness.Report) (
 	r.Note("PyTorch %s (%s), native %s, %d threads each", torch.Version, torch.CPU, harness.BestISA(), o.Threads)
 	cases := []blockCase{{compute: tensor.F32, minSpeedUp: 1.3, tolerance: 2e-5}}
 	if harness.BestISA() == isa.AVX512BF16 { // Without these instructions, PyTorch is ten times as slow in bf16.
-		cases = append(cases, blockCase{compute: tensor.BF16, minSpeedUp: 1, tolerance: 4e-2})
+		cases = append(cases, blockCase{compute: tensor.BF16, tolerance: 4e-2})
 	}
 	for _, c := range cases {
 		for run, name := range []string{"flux_double", "flux_single"} {

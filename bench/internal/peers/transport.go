@@ -38,7 +38,7 @@ func MeasureTransport(ctx context.Context, o *harness.Options, r *harness.Report
 	on = byCarrier(results)
 	r.Row("raw TCP, shaped", gigabytes(on[transport.RawTCP]), "", "two hosts, %d Gbit/s", transportLink/1_000_000_000)
 	encrypted = on[transport.Encrypted]
-	r.Figure("encrypted ÷ raw TCP, shaped", encrypted.OfRawTCP, harness.Target{Want: 0.95}, "%s", gigabytes(encrypted))
+	r.Ratio("encrypted ÷ raw TCP, shaped", encrypted.OfRawTCP, "%s", gigabytes(encrypted))
 	return nil
 }
 

@@ -38,7 +38,7 @@ func MeasureDemo(ctx context.Context, o *harness.Options, r *harness.Report) err
 		seeds = 4
 	}
 	for _, c := range []demoComparison{
-		{steps: 4, forwards: 3, codec: true, minPSNR: map[int]float64{3: 38, 4: 44}},
+		{steps: 4, forwards: 3, codec: true, minPSNR: map[int]float64{4: 44}},
 		{steps: 8, forwards: 5, codec: true, sampler: true},
 		{steps: 20, forwards: 11, sampler: true},
 	} {
