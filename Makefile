@@ -157,22 +157,28 @@ test: ## the tests that need only Go; TESTS=all adds the long ones, PKG=./store 
 	@$(if $(short),echo 'The tests in the files long_tests.txt did not run. make test TESTS=all runs them too.')
 
 # Lint has no timeouts, so it uses the CPU time that the tests leave. The Go tests keep two cores busy.
-# The pack's tests then run in two processes, without the scenes of queues that need further clusters.
+# The pack's tests then run in four processes, because many wait for a cluster. Only one of them starts a rig.
 check: build ## build, lint for Linux, and the short Go and pack tests
 	@nice -n 19 $(MAKE) --no-print-directory --keep-going lint-linux >'$(CHECK_LOG)' 2>&1 & \
 	trap 'kill $$!; exit 130' INT TERM; status=0; \
 	$(MAKE) --no-print-directory test TESTS=short || status=1; \
-	$(MAKE) --no-print-directory --keep-going -j2 check-pack-processes check-pack-others || status=1; \
+	$(MAKE) --no-print-directory --keep-going -j4 check-pack-processes check-pack-core check-pack-others check-pack-scenes || status=1; \
 	wait $$! && echo 'lint passed' || { cat '$(CHECK_LOG)'; status=1; }; \
 	exit $$status
 
 CHECK_LOG := $(BIN)/check-lint.log
 check-pack-processes:
-	@$(MAKE) --no-print-directory test-pack TESTS=short PACK='children endpoint models'
+	@$(MAKE) --no-print-directory test-pack TESTS=short PACK='children endpoint'
+
+check-pack-core:
+	@$(MAKE) --no-print-directory test-pack TESTS=short PACK='models scheduler'
 
 check-pack-others:
-	@$(MAKE) --no-print-directory test-pack TESTS=short PACK='--without children endpoint models queues'
-	@$(MAKE) --no-print-directory test-pack TESTS=all PACK='test_queue.Queue test_released_names test_http_routes.RunningComfyUI'
+	@$(MAKE) --no-print-directory test-pack TESTS=short PACK='--without children endpoint models scheduler queues'
+
+check-pack-scenes:
+	@$(MAKE) --no-print-directory test-pack TESTS=all \
+		PACK='test_queue.Queue.test_the_other_pc_samples_the_waiting_prompts test_released_names test_http_routes.RunningComfyUI'
 
 test-all: ## every test: .ci/full
 	.ci/full
