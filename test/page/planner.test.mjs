@@ -61,7 +61,7 @@ test("another model keeps the request, and the form accepts the sizes that the m
   await enter(page, "Width", "640");
 });
 
-test("a copied question survives its reader's sign-in", async (t) => {
+slowTest("a copied question survives its reader's sign-in", async (t) => {
   await show(page, twoPCs);
   const command = await copyWith(page, button(page, "Copy as a command"));
   const [, view] = /^distorch open --view "(planner\?[^"]+)"$/.exec(command);
@@ -82,7 +82,7 @@ test("a copied question survives its reader's sign-in", async (t) => {
   await field(tab, "GPU 1 of attic").waitFor();
 });
 
-test("it preselects the machine from which a ComfyUI has connected", async (t) => {
+slowTest("it preselects the machine from which a ComfyUI has connected", async (t) => {
   const own = await signIn(browser, cluster);
   t.after(() => own.context().close());
   const assumption = own.getByText("Assumed, because no ComfyUI has connected");
@@ -123,7 +123,7 @@ test("a causal model gets the forecast of a stream, which the shown command repe
   await page.getByText("caches for window=500").waitFor();
 });
 
-test("an answer that arrives during typing leaves the typed text", async (t) => {
+slowTest("an answer that arrives during typing leaves the typed text", async (t) => {
   const own = await signIn(browser, cluster);
   t.after(() => own.context().close());
   await show(own, twoPCs);

@@ -190,7 +190,7 @@ test("each fault that blocks a prompt is marked", async (t) => {
   );
 });
 
-test("the dialog that cancels a prompt stays when the prompt starts", async (t) => {
+slowTest("the dialog that cancels a prompt stays when the prompt starts", async (t) => {
   const coordinator = await ScriptedCoordinator.start();
   t.after(() => coordinator.stop());
   const queue = { available: true, headline: "", paused: false, waiting: 1, running: 0, troubles: [], shares: [] };
@@ -212,7 +212,7 @@ test("the dialog that cancels a prompt stays when the prompt starts", async (t) 
   await page.getByRole("dialog").waitFor({ state: "detached" });
 });
 
-test("large, troubled and unavailable queues are readable", async (t) => {
+slowTest("large, troubled and unavailable queues are readable", async (t) => {
   const coordinator = await ScriptedCoordinator.start();
   t.after(() => coordinator.stop());
   const later = (seconds) => new Date(Date.now() + 1000 * seconds).toISOString();

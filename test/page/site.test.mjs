@@ -67,7 +67,7 @@ test("it shows the recorded answer while the module loads", async () => {
   assert.deepEqual(await audit(page, "guide"), []);
 });
 
-test("a network can be tried by keyboard, Back undoes it, and the link shares it", async () => {
+slowTest("a network can be tried by keyboard, Back undoes it, and the link shares it", async () => {
   await show(page, twoPCs);
   const before = await figures(page);
   await press(page, page.locator(".planner-networks button").last());
