@@ -176,6 +176,8 @@ class Waiting(case.Connected):
         self.assertIn("Waiting for a paused PC, for up to 30 min: attic is paused", self.texts)
 
     def test_wait_names_the_paused_pc_and_then_the_outage(self):
+        for module in ("client", "cluster"):  # Their retries would wait in real time.
+            self.enterContext(mock.patch(f"comfyui.cluster.{module}.PATIENCE_SECONDS", 0))
         self.refuse_forwards(300, 503, "paused", "it is paused")
         self.on_pause = lambda: setattr(self, "down_until", 200)
         listed = {"nodes": [{"name": "attic", "condition": "paused"}, {"name": "den"}]}
