@@ -301,8 +301,8 @@ class PacksNodes(SharedRig):
 
 
 def make_large_prompt(**nodes):
-    """It has no guidance, and the fewest tokens that are divided."""
-    latent = node("EmptySD3LatentImage", width=512, height=512, batch_size=1)
+    """It has no guidance, and the fewest tokens that are divided in the rig."""
+    latent = node("EmptySD3LatentImage", width=256, height=256, batch_size=1)
     return make_prompt(**{"latent": latent, "sampler": make_sampler(steps=3), **nodes})
 
 
@@ -422,7 +422,7 @@ class Tokens(SharedRig):
 
     def test_a_slow_division_leaves_comfyuis_own_result(self):
         self.share(min_speedup=1000)
-        latent = node("EmptySD3LatentImage", width=528, height=512, batch_size=1)  # No block check has passed for it.
+        latent = node("EmptySD3LatentImage", width=272, height=256, batch_size=1)  # No block check has passed for it.
         self.assert_stays(make_large_prompt(latent=latent), "a divided block was not faster")
 
     def test_too_few_tokens_leave_comfyuis_own_result(self):
@@ -439,7 +439,7 @@ class Tokens(SharedRig):
         self.assertEqual(self.list_gpus(result), ["this GPU", *self.both], self.comfyui.read_log())
 
     def test_each_face_of_a_detailer_is_divided(self):
-        prompt = add_detailer(make_large_prompt(), faces=2, side=64, steps=2, cfg=1.0, negative=["text", 0])
+        prompt = add_detailer(make_large_prompt(), faces=2, side=32, steps=2, cfg=1.0, negative=["text", 0])
         result = self.comfyui.run(prompt)
         self.assertEqual((self.list_gpus(result), result.history["distorch"]["warning"]), (2 * self.both, ""))
         self.assert_like_alone(prompt, result)

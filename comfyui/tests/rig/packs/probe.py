@@ -24,6 +24,7 @@ NODE_CLASS_MAPPINGS = {}
 PACKAGE = nodes.NODE_CLASS_MAPPINGS["DistorchDemoText"].__module__.rsplit(".", 2)[0]
 HANG_SECONDS = 60
 MODEL_BYTES = 8 << 30
+MIN_TOKENS = 256  # The real minimum makes each forward several times slower.
 # These limits of a few real seconds would expire on a busy machine.
 SHORT_LIMITS = (
     "cluster.cluster.FIRST_SECONDS",
@@ -407,6 +408,9 @@ if "RIG_IS_OTHER_PC" in os.environ:
 if os.environ.get("RIG_HAS_TWO_GPUS"):
     add_gpus()
     add_block_fault()
+    for module in ("shared_forward.member", "executor.shared_node", "workers.planning.tokens"):
+        if f"{PACKAGE}.{module}" in sys.modules:
+            replace(load(module), "MIN_TOKENS", MIN_TOKENS)
 if script.name_process() == "child":
     add_fault()
 else:
