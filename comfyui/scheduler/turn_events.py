@@ -294,10 +294,12 @@ def end(state: State, running: Running, event: events.PromptEnded) -> None:
 
 
 def _learn_times(state: State, running: Running, event: events.PromptEnded) -> None:
-    if not event.is_success or event.fallback_reason or running.has_divided_steps:
+    if not event.is_success or event.fallback_reason:
         return
     plan = running.item.plan
-    if not running.is_delegated or running.gpu:
+    if running.has_divided_steps:  # ComfyUI has decoded alone. Without that time, an equal GPU's job would seem late.
+        state.forecast.record_tail(state.now, plan, HERE, running.pace)
+    elif not running.is_delegated or running.gpu:
         state.forecast.record_end(state.now, plan, running.gpu, running.pace)
     elif running.job is not None and event.has_hits:
         state.switch.record_adoption(running.job)

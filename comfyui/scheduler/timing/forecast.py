@@ -154,8 +154,13 @@ class Forecast:
             self._add(plan, Key(gpu, plan.kind, HEAD), head, pace)
         else:
             self._add(plan, Key(gpu, name_models(plan.models), LOADING_HEADS[pace.change]), head, pace)
-        self._add(plan, Key(gpu, plan.kind, TAIL), now - pace.last_step, pace)
+        self.record_tail(now, plan, gpu, pace)
         self._add(plan, Key(gpu, plan.kind, PAUSE), pace.longest_pause, pace)
+
+    def record_tail(self, now: float, plan: Plan, gpu: str, pace: Pace) -> None:
+        """Learns the time from a prompt's last step to its end."""
+        if pace.done:
+            self._add(plan, Key(gpu, plan.kind, TAIL), now - pace.last_step, pace)
 
     def record_adoption(self, now: float, plan: Plan, seconds: float) -> None:
         """Learns how long ComfyUI needed for a prompt with a job, without its waits for results.
@@ -314,9 +319,10 @@ class Forecast:
         if gpu and (other_seconds := self._find(gpu, plan.kind, STEP)):
             return other_seconds / self.slowdown(plan, gpu)
         forward_seconds = self._find(HERE, name_models(plan.models), FORWARD) or 0.0
-        is_calibrated = plan.mode is Mode.OTHER_PCS and self._find(HERE, ANY_WORK, CORRECTION) is not None
-        estimated = self.correct_estimate(plan, HERE) if is_calibrated else 0.0
-        prompt_seconds = estimated or self._latest_local_seconds
+        is_calibrated = self._find(HERE, ANY_WORK, CORRECTION) is not None
+        estimated = self.correct_estimate(plan, HERE) if plan.mode is Mode.OTHER_PCS else 0.0
+        # Shared steps time no GPU, so an uncorrected estimate may be the only evidence even after many prompts.
+        prompt_seconds = (estimated if is_calibrated else 0.0) or self._latest_local_seconds or estimated
         return plan.forwards_per_step * forward_seconds or prompt_seconds / max(1, plan.steps)
 
     def slowdown(self, plan: Plan, gpu: str) -> float:

@@ -39,6 +39,19 @@ class IdleGPUs(unittest.TestCase):
             self.assertLess(self.compare(queue), limit, (model.name, process))
             self.assertEqual(self.list_shared(queue), [2])
 
+    def test_the_last_prompt_is_shared_if_comfyui_has_computed_no_prompt_alone(self):
+        """ComfyUI has then timed no step. With few steps, its time for decoding decides which prompt gets the job."""
+        for model in (SDXL._replace(steps=4), public_trace.KLEIN):
+            with self.subTest(model.name):
+                self.world = scenes.make_world("child", 1.0)
+                self.world.wait(60)
+                single = make_queue("single", [model])
+                self.world.run_queue(single)
+                self.world.wait(20)
+                queue = make_queue("odd", [model] * 3)
+                self.world.run_queue(queue)
+                self.assertEqual(self.list_shared(single + queue), [0, 3])
+
     def test_the_last_prompt_of_an_even_queue_keeps_its_job(self):
         self.start()
         queue = make_queue("even", [SDXL] * 4)
