@@ -16,11 +16,12 @@ from __future__ import annotations
 import contextlib
 import json
 import math
+import mmap
 import struct
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from fractions import Fraction
-from typing import Any, BinaryIO
+from typing import IO, Any
 
 import numpy as np
 import torch
@@ -31,6 +32,7 @@ METADATA_KEY = "distorch.value.1"
 MAX_DEPTH = 64
 MAX_ITEMS = 2_000_000
 MAX_HEADER_BYTES = 100_000_000  # the limit of the safetensors library
+ALIGNMENT = 64  # PyTorch aligns its own tensors so, and the rounding of some CPU kernels depends on that.
 NUMPY_KINDS = "biufcSUmM"  # excludes objects and records
 
 SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple, "size": torch.Size}
@@ -53,20 +55,33 @@ class Malformed(ValueError):
     __module__ = __name__.rsplit(".", 3)[0] + ".values"  # the released name, which ComfyUI reports
 
 
-def write(value: Any, file: BinaryIO, name: str = "value") -> None:
-    """Writes a value. Raises DistorchLiveObject before the first byte, with a path that starts at name."""
+def write(value: Any, file: IO[bytes], name: str = "value", alignment: int = 1) -> None:
+    """Writes a value. Raises DistorchLiveObject before the first byte, with a path that starts at name.
+
+    With ALIGNMENT, it pads the header and each block. Only read_mapped reads that form.
+    """
     header, blocks = _lay_out(value, name)
-    file.write(header)
+    file.write(header.ljust(_align(len(header), alignment)))
     for block in blocks:
         if block.numel():
             dense = block.cpu().resolve_conj().resolve_neg().contiguous()
             file.write(dense.as_strided([dense.numel()], [1]).view(torch.uint8).numpy().data)
+            if padding := -_count_block_bytes(block) % alignment:
+                file.write(bytes(padding))
 
 
-def count_bytes(value: Any) -> int:
+def count_bytes(value: Any, alignment: int = 1) -> int:
     """Returns the size of the file that write makes, or raises DistorchLiveObject. It copies no tensor."""
     header, blocks = _lay_out(value, "value")
-    return len(header) + sum(block.numel() * block.element_size() for block in blocks)
+    return sum(_align(size, alignment) for size in (len(header), *map(_count_block_bytes, blocks)))
+
+
+def _count_block_bytes(block: torch.Tensor) -> int:
+    return block.numel() * block.element_size()
+
+
+def _align(size: int, alignment: int) -> int:
+    return size + -size % alignment
 
 
 def _lay_out(value: Any, name: str) -> tuple[bytes, list[torch.Tensor]]:
@@ -76,7 +91,7 @@ def _lay_out(value: Any, name: str) -> tuple[bytes, list[torch.Tensor]]:
     header: dict[str, Any] = {"__metadata__": {METADATA_KEY: structure}}
     offset = 0
     for index, block in enumerate(encoder.blocks):
-        size = block.numel() * block.element_size()
+        size = _count_block_bytes(block)
         dtype, shape = (wire.NAMES[block.dtype], list(block.shape)) if block.dtype in wire.NAMES else ("U8", [size])
         header[str(index)] = {"dtype": dtype, "shape": shape, "data_offsets": [offset, offset + size]}
         offset += size
@@ -107,6 +122,25 @@ def read(read_into: Callable[[memoryview], object], size: int, device: torch.dev
         for buffer in reader.buffers:
             read_into(buffer)
     return reader.decode(device)
+
+
+def read_mapped(memory: mmap.mmap, device: torch.device) -> Any:
+    """Is like read for memory that write has filled with ALIGNMENT. Its CPU tensors use that memory without a copy.
+
+    They keep a reference to the memory, which must not be closed.
+    """
+    with _reporting_invalid_header():
+        length = _parse_length(memory[:8], len(memory))
+        offset = _align(8 + length, ALIGNMENT)
+        structure, sizes = _parse_header(memory[8 : 8 + length], len(memory) - offset)
+        blocks = []
+        for size in sizes:
+            if size:
+                blocks.append(torch.frombuffer(memory, dtype=torch.uint8, count=size, offset=offset))
+            else:
+                blocks.append(torch.empty(0, dtype=torch.uint8))
+            offset += _align(size, ALIGNMENT)
+        return _Decoder(blocks, device).decode(json.loads(structure), 0)
 
 
 class Reader:
@@ -141,25 +175,39 @@ class Reader:
         if size < 8:
             raise Malformed(f"it has only {size} bytes")
         yield memoryview(prefix := bytearray(8))
-        length = int.from_bytes(prefix, "little")
-        if length > min(size - 8, MAX_HEADER_BYTES):
-            raise Malformed(f"it has {size} bytes and declares a header of {length} bytes")
-        yield memoryview(text := bytearray(length))
-        header = json.loads(text)
-        metadata = header.pop("__metadata__", {})
-        if METADATA_KEY not in metadata:
-            raise Malformed(f"it has no {METADATA_KEY}. Install the same version of the node pack on all workers")
-        data_bytes, offset = size - 8 - length, 0
-        for index in range(len(header)):
-            start, end = header[str(index)]["data_offsets"]
-            if start != offset or not start <= end <= data_bytes:
-                raise Malformed(f"tensor {index} lies at bytes {start} to {end} of {data_bytes}")
-            self._blocks.append(torch.empty(end - start, dtype=torch.uint8))
+        yield memoryview(text := bytearray(_parse_length(prefix, size)))
+        data_bytes = size - 8 - len(text)
+        self._structure, sizes = _parse_header(text, data_bytes)
+        if sum(sizes) != data_bytes:
+            raise Malformed(f"{data_bytes - sum(sizes)} bytes follow its last tensor")
+        for block_bytes in sizes:
+            self._blocks.append(torch.empty(block_bytes, dtype=torch.uint8))
             yield self._blocks[-1].numpy().data
-            offset = end
-        if offset != data_bytes:
-            raise Malformed(f"{data_bytes - offset} bytes follow its last tensor")
-        self._structure = metadata[METADATA_KEY]
+
+
+def _parse_length(prefix: bytes | bytearray, size: int) -> int:
+    """Returns the length of the header from the first 8 bytes of a file of size bytes."""
+    length = int.from_bytes(prefix, "little")
+    if length > min(size - 8, MAX_HEADER_BYTES):
+        raise Malformed(f"it has {size} bytes and declares a header of {length} bytes")
+    return length
+
+
+def _parse_header(text: bytes | bytearray, data_bytes: int) -> tuple[str, list[int]]:
+    """Returns a value's structure and the bytes of each block. The blocks must be in order, and fit into data_bytes."""
+    header = json.loads(text)
+    metadata = header.pop("__metadata__", {})
+    if METADATA_KEY not in metadata:
+        raise Malformed(f"it has no {METADATA_KEY}. Install the same version of the node pack on all workers")
+    sizes = []
+    offset = 0
+    for index in range(len(header)):
+        start, end = header[str(index)]["data_offsets"]
+        if start != offset or not start <= end <= data_bytes:
+            raise Malformed(f"tensor {index} lies at bytes {start} to {end} of {data_bytes}")
+        sizes.append(end - start)
+        offset = end
+    return metadata[METADATA_KEY], sizes
 
 
 @contextlib.contextmanager

@@ -3,9 +3,12 @@
 
 """The way of a node's result from a child to its prompt."""
 
+import contextlib
 import os
+import sys
 import tempfile
 import unittest
+import weakref
 from unittest import mock
 
 import torch
@@ -18,7 +21,7 @@ from comfyui.node_outputs.calls import digests
 from comfyui.workers.child import result_parts
 from comfyui.workers.job_data import answers
 from comfyui.workers.job_data.node_results import NodeResults
-from comfyui.workers.protocol import payload
+from comfyui.workers.protocol import payload, shared_memory
 
 SMALL_PARTS = {"MAX_WHOLE_BYTES": 0, "PART_BYTES": 1000}
 NAME = "name"
@@ -180,6 +183,68 @@ class Transport(unittest.TestCase):
             self.results.note_node({"node": "text", "result": "negative"})
             self.send(2, name, is_reusable=True)
         self.assertEqual((self.results.read_result("text"), self.results.read("first")), (1, None))
+
+
+@unittest.skipUnless(sys.platform in ("linux", "win32"), "other systems use the pipe")
+class SharedMemory(unittest.TestCase):
+    """One process is both the child and ComfyUI."""
+
+    def setUp(self):
+        self.enterContext(mock.patch.object(result_parts, "MAX_WHOLE_BYTES", 1000))
+        self.enterContext(mock.patch.object(answers, "MAX_RAM_BYTES", 0))
+        self.answers = answers.Answers(spare_ram_bytes=10_000)
+        self.addCleanup(self.answers.close)
+        self.results = NodeResults(self.answers)
+        self.mappings = []
+
+    def offer(self, job_id, name, address):
+        with contextlib.suppress(OSError):
+            self.answers.attach(name, address)
+            self.mappings.append(weakref.ref(self.answers._mappings[name]))
+            return True
+        return False
+
+    def send(self, value, name=NAME):
+        return result_parts.send_in_shared_memory(self.results.add_part, self.offer, 1, name, value)
+
+    def test_comfyui_gets_aligned_tensors_that_use_the_memory_until_their_end(self):
+        video = torch.rand(3, 5, 7, 11).movedim(1, -1)
+        value = [b"odd", torch.empty(0, 2), video, torch.arange(7), video]
+        expected = payload.encode(value, "")
+        self.assertEqual(self.send(value), self.answers.size)
+        video.zero_()  # A later node of the job may do that.
+        read = self.results.read(NAME)
+        self.assertEqual(payload.encode(read, ""), expected)
+        self.assertEqual([tensor.data_ptr() % values.ALIGNMENT for tensor in read[2:]], [0, 0, 0])
+        self.assertIsNone(self.results.read(NAME), "the first reader may have written into it")
+        self.answers.close()
+        self.assertEqual(read[3].add_(1).tolist(), [*range(1, 8)])
+        self.assertIn(read[3].numpy().tobytes(), self.mappings[0]()[:])
+        del read
+        self.assertIsNone(self.mappings[0]())
+
+    def test_a_small_result_and_one_beyond_the_spare_ram_are_left_to_the_pipe(self):
+        sizes = [self.send(torch.rand(count), str(index)) for index, count in enumerate((10, 2000, 2000))]
+        self.assertEqual([bool(size) for size in sizes], [False, True, False])
+        self.assertEqual(self.answers.size, sizes[1])
+
+    def test_a_discarded_job_frees_its_memory_and_takes_no_more(self):
+        self.send(torch.rand(500))
+        self.answers.discard()
+        self.assertEqual((self.mappings[0](), self.results.read(NAME)), (None, None))
+        self.assertEqual(self.send(torch.rand(500), "later"), 0)
+
+    def test_a_result_is_lost_if_its_child_ends_while_it_writes(self):
+        with mock.patch.object(values, "write", side_effect=SystemExit), self.assertRaises(SystemExit):
+            self.send(torch.rand(500))
+        self.assertIsNone(self.results.read(NAME))
+
+    @unittest.skipUnless(sys.platform == "linux", "Windows has no descriptors")
+    def test_another_file_with_the_same_descriptor_is_not_mapped(self):
+        address, file = shared_memory.create(100)
+        file.close()
+        with shared_memory.create(100)[1], self.assertRaises(OSError):
+            shared_memory.attach(address)
 
 
 class CacheKeys(unittest.TestCase):

@@ -44,7 +44,7 @@ from .executed_lines import ExecutedLines
 from .fresh_cache import Entry, FreshCache, describe_objects, describe_outputs
 from .fresh_models import FreshModels, WeightSamples
 from .node_watch import Activity, NodeWatch
-from .result_parts import Report, send_in_parts
+from .result_parts import OfferMemory, Report, send_in_parts, send_in_shared_memory
 from .step_sender import StepSender
 from .weight_watch import WeightWatch
 
@@ -92,6 +92,7 @@ class OutputRecorder:
         direct: DirectCalls,
         report: Report,
         defer: Report | None,
+        offer_memory: OfferMemory,
         exchange_rows: Callable[[int, Any], Any],
     ) -> None:
         """defer is set in a guest. It sends the results of sampled nodes in the background."""
@@ -106,6 +107,7 @@ class OutputRecorder:
         self._direct = direct
         self._report = report
         self._defer = defer
+        self._offer_memory = offer_memory
         self._exchange_rows = exchange_rows
         self._is_guest = defer is not None
         self._job: messages.JobRequest
@@ -515,9 +517,11 @@ class OutputRecorder:
     def _send_value(self, node: str, value: Any, is_reusable: bool) -> str:
         """Returns the name under which ComfyUI stores it. No other job or child uses that name."""
         name = uuid.uuid4().hex
+        job_id = self._job["id"]
         defer = self._find_defer(node)
         report = defer or self._report
-        self._sent_bytes += send_in_parts(report, self._job["id"], name, value, is_reusable, defer is not None)
+        size = 0 if self._is_guest else send_in_shared_memory(report, self._offer_memory, job_id, name, value)
+        self._sent_bytes += size or send_in_parts(report, job_id, name, value, is_reusable, defer is not None)
         return name
 
     def _find_defer(self, node: str) -> Report | None:

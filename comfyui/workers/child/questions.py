@@ -13,8 +13,10 @@ import comfy.model_management
 import torch
 
 from ...comfy_internals.host import interrupt
-from ..protocol import messages, payload
+from ..protocol import messages, payload, shared_memory
 from .noise import Drawn
+
+Question = messages.Draw | messages.RowsAnswer | messages.MemoryOffer
 
 
 class Questions:
@@ -25,7 +27,7 @@ class Questions:
         self._send = send
         self._replies: dict[int, concurrent.futures.Future[tuple[messages.Reply, bytes]]] = {}
 
-    def _ask(self, request: messages.Draw | messages.RowsAnswer, data: bytes) -> tuple[messages.Reply, bytes]:
+    def _ask(self, request: Question, data: bytes) -> tuple[messages.Reply, bytes]:
         number = request["call"]
         reply = self._replies[number] = concurrent.futures.Future()
         try:
@@ -44,6 +46,11 @@ class Questions:
     def exchange_rows(self, job_id: int, answer: bytes) -> bytes:
         """Returns the rows of ComfyUI's next step."""
         return self._ask({"type": "rows", "id": job_id, "call": next(self._numbers)}, answer)[1]
+
+    def offer_memory(self, job_id: int, name: str, address: shared_memory.Address) -> bool:
+        """Returns whether ComfyUI has mapped the shared memory for a result."""
+        offer = messages.MemoryOffer(type="memory", id=job_id, call=next(self._numbers), name=name, address=address)
+        return self._ask(offer, b"")[0]["error"] is None
 
     def draw(self, function: str, shape: list[int], dtype: torch.dtype, start: torch.Tensor | int) -> Drawn:
         """Returns random numbers from ComfyUI's device. start is a generator's state or seed."""

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Sends a result to the parent in parts."""
+"""Sends a result to the parent, in shared memory or in parts."""
 
 from __future__ import annotations
 
@@ -9,12 +9,34 @@ from collections.abc import Callable
 from typing import Any
 
 from ...comfy_internals.host import values
-from ..protocol import messages
+from ..protocol import messages, shared_memory
 
 MAX_WHOLE_BYTES = 32 << 20  # A result of this size has one part. Only such a result is kept for later jobs.
 PART_BYTES = 2 << 20  # A part stays in the CPU's cache. The messages of a guest's next job wait for one part.
 
 Report = Callable[[messages.AboutJob, bytes], None]
+OfferMemory = Callable[[int, str, shared_memory.Address], bool]  # It is Questions.offer_memory.
+
+
+def send_in_shared_memory(report: Report, offer_memory: OfferMemory, job_id: int, name: str, value: Any) -> int:
+    """Returns the bytes that it has sent. It sends nothing for a small value, or if ComfyUI cannot map the memory.
+
+    The value is copied before it returns, because a later node may write into its tensors.
+    """
+    if values.count_bytes(value) <= MAX_WHOLE_BYTES:
+        return 0
+    size = values.count_bytes(value, values.ALIGNMENT)
+    try:
+        address, file = shared_memory.create(size)
+    except OSError:
+        return 0
+    with file:
+        if not offer_memory(job_id, name, address):
+            return 0
+        values.write(value, file, alignment=values.ALIGNMENT)
+    end = messages.ResultPart(type="part", id=job_id, name=name, size=size, number=0, is_last=True, is_reusable=False)
+    report(end, b"")
+    return size
 
 
 def send_in_parts(

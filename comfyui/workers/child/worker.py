@@ -128,7 +128,9 @@ class Worker:
         environment = None if self._gate else setup["environment"]
         flags = cast("messages.GuestSetup", setup)["senders_flags"] if self._gate else setup["flags"]
         variables = VariableWatch(packs, self._gate is not None, file_stamps.find_changed, environment, flags)
-        self._recorder = OutputRecorder(tracer, watch, variables, direct, self.report, defer, self._exchange_rows)
+        self._recorder = OutputRecorder(
+            tracer, watch, variables, direct, self.report, defer, self._questions.offer_memory, self._exchange_rows
+        )
         self._active_recorder: OutputRecorder | None = None  # It is set if the job's nodes are observed.
         self._wrap_nodes()
         user_prompt.install()

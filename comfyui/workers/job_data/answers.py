@@ -1,12 +1,16 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""Stores the parts of one job's results, called answers, by their names. Large ones are in a temporary file."""
+"""Stores the parts of one job's results, called answers, by their names.
+
+A child's large result is in shared memory. Results for which the RAM does not suffice are in a temporary file.
+"""
 
 from __future__ import annotations
 
 import dataclasses
 import io
+import mmap
 import os
 import tempfile
 import threading
@@ -15,6 +19,7 @@ from collections.abc import Callable
 from typing import IO, TypeVar
 
 from ...lru import LRU
+from ..protocol import shared_memory
 
 MAX_RAM_BYTES = 16 << 20  # A job keeps this much in RAM even if none is spare.
 MAX_BYTES = 4 << 30  # It limits one job. No job starts while all jobs together have as much.
@@ -110,6 +115,7 @@ class Answers:
         self._folder = folder
         self._lock = threading.Lock()
         self._answers: dict[str, Answer] = {}
+        self._mappings: dict[str, mmap.mmap] = {}  # By the names of the results.
         self._file: IO[bytes] | None = None
         self._is_closed = False
 
@@ -140,6 +146,18 @@ class Answers:
                 return False
             self.size += size
             return True
+
+    def attach(self, name: str, address: shared_memory.Address) -> None:
+        """Maps the shared memory for a result, and counts it as RAM. Raises OSError, also if it does not fit there."""
+        with self._lock:
+            if self._is_closed or not self._fits_ram(address["size"]):
+                raise OSError("the result exceeds its job's share of the RAM")
+            self._mappings[name] = shared_memory.attach(address)
+            self.size += address["size"]
+
+    def take_mapping(self, name: str) -> mmap.mmap | None:
+        """Returns a result's shared memory once."""
+        return self._mappings.pop(name, None)
 
     def _fits_ram(self, size: int) -> bool:
         """Raises Full if further bytes do not fit into the file either."""
@@ -186,6 +204,7 @@ class Answers:
         """Makes the answers unusable at once. It does not wait for a large one that is being written."""
         self._is_closed = True
         self._answers = {}
+        self._mappings = {}
         self.size = 0
 
     def close(self) -> None:

@@ -1,7 +1,7 @@
 # Copyright The distorch authors.
 # SPDX-License-Identifier: GPL-3.0-or-later
 
-"""The results of one job's nodes. They are stored in parts."""
+"""The results of one job's nodes. They are stored in parts, or in shared memory."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class NodeResults:
         self._progress: dict[str, tuple[int, int]] = {}  # By node.
         self._sizes: dict[str, list[int]] = {}  # Of the parts of each result, by its name.
         self._complete: set[str] = set()
-        self._readers: dict[str, values.Reader] = {}  # By name. They have the large results that fit into RAM.
+        self._readers: dict[str, values.Reader] = {}  # By name. They have a guest's large results that fit into RAM.
         # It has the latest step that ComfyUI has not shown, with its node.
         self._steps: collections.deque[tuple[str, bytes]] = collections.deque(maxlen=1)
 
@@ -79,7 +79,7 @@ class NodeResults:
             self._readers[name] = values.Reader(message["size"])
         if reader := self._readers.get(name):  # A copy at the prompt's turn would keep ComfyUI's GPU waiting.
             reader.feed(body)
-        else:
+        elif body:  # The only part of a result in shared memory is empty.
             is_shared = message["is_reusable"] and message["is_last"] and not message["number"]
             self._answers.add(_name_part(name, message["number"]), body, is_shared)
         self._sizes.setdefault(name, []).append(len(body))
@@ -108,9 +108,11 @@ class NodeResults:
     def read(self, name: str) -> Any:
         """Returns a result of this job or a reusable one of an earlier job, or None.
 
-        A result in several parts may be readable only once, because its tensors then belong to the caller.
+        A large result may be readable only once, because its tensors then belong to the caller.
         """
         device = comfy.model_management.get_torch_device()
+        if name in self._complete and (memory := self._answers.take_mapping(name)) is not None:
+            return values.read_mapped(memory, device)
         if len(self._sizes.get(name, ())) < 2:
             return self._answers.find(_name_part(name, 0), lambda fill, size: values.read(fill, size, device))
         if name not in self._complete:

@@ -128,6 +128,8 @@ class Children:
             self.noise.answer(message, body, child.send)
         elif message["type"] == "rows":
             self.note_rows(message, body, child.send)
+        elif message["type"] == "memory":
+            child.send({"type": "reply", "call": message["call"], "error": self._attach_memory(message)})
         elif message["type"] == "checked":
             self.note_kernel_check(child.gpu, message)
         elif message["type"] == "importing":
@@ -155,6 +157,18 @@ class Children:
     def _find_usable(self, job_id: int) -> JobData | None:
         data = self._jobs.get(job_id)
         return None if data is None or data.is_void else data
+
+    def _attach_memory(self, offer: messages.MemoryOffer) -> messages.ReplyError | None:
+        """After an error, the child sends that result through its pipe."""
+        data = self._find_usable(offer["id"])
+        if data is None or data.results is None:
+            return {"text": "its job has been discarded"}
+        try:
+            data.answers.attach(offer["name"], offer["address"])
+        except OSError as error:
+            log.debug("distorch: a result of job %d cannot use shared memory: %s", offer["id"], error)
+            return {"text": str(error)}
+        return None
 
     def note_rows(self, message: messages.RowsAnswer, body: bytes, send: row_exchange.Send) -> None:
         """Each answer counts as a step. The child does not know how many will follow."""

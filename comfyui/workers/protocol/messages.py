@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Any, Literal, TypedDict
 
 from ...prompts.graph import Prompt
+from .shared_memory import Address
 
 RANDOM_FUNCTIONS = ("rand", "randn")  # These are functions of torch.
 
@@ -163,7 +164,7 @@ class ReplyError(TypedDict):
 
 
 class Reply(TypedDict):
-    """Its payload is the numbers of a Draw, or the next rows after a RowsAnswer."""
+    """Its payload is the numbers of a Draw, or the next rows after a RowsAnswer. A MemoryOffer gets none."""
 
     type: Literal["reply"]
     call: int
@@ -279,6 +280,19 @@ class NodeState(TypedDict):
     result: str  # The name of its result, which an earlier job may have sent. It is empty at the node's start.
 
 
+class MemoryOffer(TypedDict):
+    """Asks ComfyUI to map the shared memory for a large result. A guest cannot send it.
+
+    If the Reply has no error, the child writes the result there, and then sends one ResultPart without a payload.
+    """
+
+    type: Literal["memory"]
+    id: int
+    call: int
+    name: str  # Of the result.
+    address: Address
+
+
 class ResultPart(TypedDict):
     """Its payload is the next part of a result, in the format of values.py."""
 
@@ -346,4 +360,4 @@ class End(TypedDict):
 
 AboutNode = Active | Progress | Step | NodeState | ResultPart | CodeExecuted
 AboutJob = AboutNode | Discarded | Computed | End
-FromChild = Importing | Ready | StartFailed | Draw | RowsAnswer | KernelsChecked | AboutJob
+FromChild = Importing | Ready | StartFailed | Draw | RowsAnswer | MemoryOffer | KernelsChecked | AboutJob
