@@ -40,6 +40,7 @@ type mixedHousehold struct {
 	alternative      simulatedPC
 	alternativeTitle string
 	maxToAlternative float64 // the target for the total wait ÷ the alternative's; 0 is no target
+	maxLastToAlone   float64 // the target for the last Run's wait ÷ its wait in ComfyUI alone; 0 omits that row
 }
 
 func mixedHouseholds() []mixedHousehold {
@@ -102,7 +103,15 @@ func mixedSections() []harness.Section {
 		script string
 		setup  mixedHousehold
 		target float64
-	}{{"distilled", onePC, 0.78}, {"packs", onePC, 0.75}, {"packs", twoPCs, 0.85}, {"", onePC, 0}, {"", twoPCs, 0}} {
+	}{
+		{"distilled", onePC, 0.78},
+		{"short-queues", onePC, 0.85},
+		{"packs", onePC, 0.75},
+		{"packs", twoPCs, 0.85},
+		{"detailer", mixedHousehold{name: onePC.name, title: onePC.title, pcs: onePC.pcs, maxLastToAlone: 0.62}, 0},
+		{"", onePC, 0},
+		{"", twoPCs, 0},
+	} {
 		name, setup := cmp.Or(each.script, "script"), each.setup
 		setup.name, setup.title, setup.maxToAlternative = name+"-"+setup.name, name+", "+setup.title, each.target
 		all = append(all, mixedScene{setup, each.script, editLead}.makeSection("the evening "))

@@ -94,7 +94,7 @@ func TestCacheSeparatesBaselinesByGPUsAndScript(t *testing.T) {
 // TestMixedFigures has a worst Run that is neither the longest one nor the one with the longest delay.
 func TestMixedFigures(t *testing.T) {
 	setup := mixedHousehold{
-		title: "home", alternative: simulatedPC{rtx3060}, alternativeTitle: "dispatcher", maxToAlternative: 0.8,
+		title: "home", alternative: simulatedPC{rtx3060}, alternativeTitle: "dispatcher", maxToAlternative: 0.8, maxLastToAlone: 0.62,
 	}
 	r := mixedReport{
 		Report: harness.NewReport(io.Discard), scene: mixedScene{mixedHousehold: setup}, runs: loadRuns(t, "mixed"),
@@ -111,6 +111,7 @@ func TestMixedFigures(t *testing.T) {
 	for _, want := range []string{
 		"home: total wait ÷ the dispatcher's | 0.750 | ≤ 0.8 | alone 100.0 s, dispatcher 80.0 s, distorch 60.0 s; agents' GPU time 3.0 s; other programs used 0.50 cores",
 		"home: total wait ÷ ComfyUI alone | 0.600 |  | 60.0 s and 100.0 s",
+		"home: last Run ÷ ComfyUI alone | 0.182 | ≤ 0.62 | 10.0 s and 55.0 s",
 		"home: worst Run ÷ ComfyUI alone | 1.200 | ≤ 1.05 (missed) | 6.0 s and 5.0 s; second text: here",
 		"| ComfyUI 0.90 GB, ComfyUI's child 0.50 GB",
 	} {

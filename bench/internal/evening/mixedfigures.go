@@ -118,6 +118,10 @@ func (r mixedReport) reportWaits(results []playedRun) {
 	}
 	r.Row(s.title+": total wait ÷ ComfyUI alone", fmt.Sprintf("%.3f", total/alone), "",
 		"%.1f s and %.1f s; each Run: %.1f", total, alone, waits)
+	if last := len(waits) - 1; s.maxLastToAlone > 0 {
+		r.Figure(s.title+": last Run ÷ ComfyUI alone", waits[last]/r.alone.Waits[last], harness.Target{Want: s.maxLastToAlone, IsMax: true},
+			"%.1f s and %.1f s; %s", waits[last], r.alone.Waits[last], strings.Join(results[last].routes, ", "))
+	}
 	worstTarget := harness.Target{Want: maxWorstRun, IsMax: true}
 	worst := findWorstRun(waits, r.alone.Waits)
 	r.Figure(s.title+": worst Run ÷ ComfyUI alone", waits[worst]/r.alone.Waits[worst], worstTarget,

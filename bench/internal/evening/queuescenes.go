@@ -59,6 +59,10 @@ func dispatchScenes() []dispatchScene {
 			pcs: twoPCs, workload: workload{model: "sdxl", hasNewStrengths: true}, prompts: 8,
 		},
 		{
+			name: "one-pc-lora-sweep", title: "SDXL with a new LoRA strength each, two equal GPUs in one PC",
+			pcs: onePC, workload: workload{model: "sdxl", hasNewStrengths: true}, prompts: 4, minShare: 1 / 1.05,
+		},
+		{
 			name: "two-checkpoints", title: "two alternating SDXL checkpoints, two PCs",
 			pcs: twoPCs, workload: workload{model: "sdxl", isPlainUNet: true, variants: 2}, prompts: 16,
 		},

@@ -71,7 +71,9 @@ func TestEachModelKeepsItsOwnEdits(t *testing.T) {
 }
 
 func TestASectionNamesTheFlagThatItLacks(t *testing.T) {
-	for script, want := range map[string]string{"": "-script FILE", "packs": "-packs", "distilled": "", "no.txt": "trace-N"} {
+	for script, want := range map[string]string{
+		"": "-script FILE", "packs": "-packs", "detailer": "-packs", "distilled": "", "short-queues": "", "no.txt": "trace-N",
+	} {
 		_, err := mixedScene{script: script}.loadRuns(&harness.Options{Parts: regexp.MustCompile("")})
 		if (err == nil) != (want == "") || !strings.Contains(fmt.Sprint(err), want) {
 			t.Errorf("%q: got %v, want an error with %q", script, err, want)
