@@ -81,7 +81,8 @@ type childService struct {
 	agent *Agent
 }
 
-// ReportChildren records the child workers of a client on this PC.
+// ReportChildren records the child workers of a client on this PC. An entry without a device stands for the client's
+// own process, while that loads models.
 func (s *childService) ReportChildren(
 	ctx context.Context, req *pb.ReportChildrenRequest,
 ) (*pb.ReportChildrenResponse, error) {
@@ -92,6 +93,9 @@ func (s *childService) ReportChildren(
 		if child := req.GetChildren()[string(u.info.ID)]; child != nil {
 			u.child.record(child)
 		}
+	}
+	if req.GetChildren()[""].GetWorking() {
+		s.agent.files.NoteClientLoad()
 	}
 	return &pb.ReportChildrenResponse{}, nil
 }

@@ -21,10 +21,11 @@ import (
 // childReportTimeout is how long ReportChildren waits for the agents.
 const childReportTimeout = 3 * time.Second
 
-// ReportChildren passes the child workers of the client of OnBehalf to the agents on that client's machine. Its
-// argument tells by GPU UUID whether the child there has a job. Nothing is stored, so the client repeats the call. It
-// succeeds only if an agent has accepted each child. Errors are *GuestError or gRPC's.
-func (c *Coordinator) ReportChildren(ctx context.Context, isWorking map[string]bool) error {
+// ReportChildren passes the child workers of the client of OnBehalf to the agents on that client's machine.
+// isWorking tells by GPU UUID whether the child there has a job, and isLoading whether the client itself loads models.
+// Nothing is stored, so the client repeats the call. It succeeds only if an agent has accepted each child. Errors are
+// *GuestError or gRPC's.
+func (c *Coordinator) ReportChildren(ctx context.Context, isWorking map[string]bool, isLoading bool) error {
 	st, err := c.reader.read(ctx)
 	if err != nil {
 		return err
@@ -39,6 +40,9 @@ func (c *Coordinator) ReportChildren(ctx context.Context, isWorking map[string]b
 			continue // Its agent is not running.
 		}
 		children := map[string]*pb.Child{}
+		if isLoading {
+			children[""] = &pb.Child{Client: client, Working: true}
+		}
 		for uuid, working := range isWorking {
 			if device := findDeviceByUUID(n, uuid); device != "" {
 				children[device] = &pb.Child{Client: client, Working: working}
@@ -57,7 +61,7 @@ func (c *Coordinator) ReportChildren(ctx context.Context, isWorking map[string]b
 	return cmp.Or(failures...)
 }
 
-// sendChildren gives a node's agent the children on its devices, by device name.
+// sendChildren gives a node's agent the children on its devices, by device name. The empty name is the client's.
 func (c *Coordinator) sendChildren(ctx context.Context, n *pb.NodeRecord, children map[string]*pb.Child) error {
 	if err := checkGuestService(n); err != nil {
 		return err

@@ -12,14 +12,14 @@ from typing import Any, NamedTuple
 
 from ..prompts import graph
 from ..prompts.graph import Prompt
-from ..prompts.plan import NO_JOB, Cut, JobPlan, Plan
+from ..prompts.plan import NO_JOB, Cut, JobPlan, Mode, Plan
 from .options import LIST_FILE
 from .placement.division import Team
 from .placement.origins import Origin
 from .placement.routes import Route
 from .reasons import Reason
 from .timing.estimates import TOGETHER
-from .timing.pace import Pace
+from .timing.pace import Change, Pace
 from .workers.job import Job
 
 # These are keys of a prompt's extra_data.
@@ -198,6 +198,12 @@ class Running:
     copies: dict[str, Held] = dataclasses.field(default_factory=dict)  # By digest. See placement/reuse.py.
     waited_seconds: float = 0.0  # For results that had not arrived.
     offered: set[str] = dataclasses.field(default_factory=set)  # The digests of its nodes that have run.
+
+    @property
+    def loads_own_files(self) -> bool:
+        """Whether ComfyUI itself reads other model files for it, and has made no step yet."""
+        is_own = not self.is_delegated and self.item.plan.mode is Mode.OTHER_PCS
+        return is_own and self.pace.change is Change.FILES and not self.pace.done
 
     def list_awaited_gpus(self) -> set[str]:
         """Returns the GPUs whose children must start and stay, because it waits for them."""

@@ -95,7 +95,7 @@ func (s *Server) listOfferedFiles(w http.ResponseWriter, r *http.Request, _ Clie
 
 // childRegistry is the part of Control that tells agents about a client's own children.
 type childRegistry interface {
-	ReportChildren(ctx context.Context, isWorking map[string]bool) error
+	ReportChildren(ctx context.Context, isWorking map[string]bool, isLoading bool) error
 }
 
 // reportChildren passes the children on the client's machine to its agents.
@@ -105,6 +105,7 @@ func (s *Server) reportChildren(w http.ResponseWriter, r *http.Request, _ Client
 			UUID      string `json:"gpu_uuid"`
 			IsWorking bool   `json:"working"`
 		} `json:"children"`
+		IsLoading bool `json:"loading"`
 	}
 	if err := s.readJSON(w, r, "the client's children", &b); err != nil {
 		return err
@@ -113,7 +114,7 @@ func (s *Server) reportChildren(w http.ResponseWriter, r *http.Request, _ Client
 	for _, child := range b.Children {
 		isWorking[child.UUID] = isWorking[child.UUID] || child.IsWorking
 	}
-	if err := s.cfg.Control.ReportChildren(r.Context(), isWorking); err != nil {
+	if err := s.cfg.Control.ReportChildren(r.Context(), isWorking, b.IsLoading); err != nil {
 		return err
 	}
 	writeJSON(w, http.StatusOK, struct{}{})

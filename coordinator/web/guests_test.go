@@ -67,7 +67,7 @@ func (*cluster) ListOfferedFiles(_ context.Context, node string, _ []string) ([]
 	return []*pb.OfferedFile{{Folder: "vae", Name: "a.pt"}, {Folder: "vae", Name: "b.pt", Id: "b"}}, refuseByName(node)
 }
 
-func (*cluster) ReportChildren(_ context.Context, isWorking map[string]bool) error {
+func (*cluster) ReportChildren(_ context.Context, isWorking map[string]bool, _ bool) error {
 	for uuid := range isWorking {
 		return refuseByName(uuid)
 	}

@@ -787,7 +787,7 @@ paths:
         required: true
         content:
           application/json:
-            schema: {type: object, additionalProperties: false, properties: {children: {type: array, items: {type: object, additionalProperties: false, properties: {gpu_uuid: {type: string}, working: {type: boolean, description: it has a job}}}}}}
+            schema: {type: object, additionalProperties: false, properties: {children: {type: array, items: {type: object, additionalProperties: false, properties: {gpu_uuid: {type: string}, working: {type: boolean, description: it has a job}}}}, loading: {type: boolean, description: "The client itself loads models. For 3 s, the agents' background hashing and copies yield to it."}}}
       responses:
         "200":
           description: An agent has accepted each child.

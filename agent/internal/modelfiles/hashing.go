@@ -40,7 +40,7 @@ func (m *Manager) HashFiles(ctx context.Context) error {
 }
 
 // hashAndAnnounce hashes one file. A file in use is hashed at once, because other nodes can copy it
-// only afterwards, and because its load reads the same pages. Other files yield to stages.
+// only afterwards, and because its load reads the same pages. Other files yield to stages and clients.
 func (m *Manager) hashAndAnnounce(ctx context.Context, s *fileState) {
 	began, isActive := time.Now(), m.hashes.beginHashing(s)
 	o := content.Options{Partial: &s.partial, Wait: func(ctx context.Context) error { return m.awaitTurn(ctx, s, isActive) }}
@@ -84,7 +84,7 @@ func (m *Manager) awaitTurn(ctx context.Context, s *fileState, isActive bool) er
 	return nil
 }
 
-// waitIdle blocks while hashing is paused, and for up to maxDelay while stages load or compute. The
+// waitIdle blocks while hashing is paused, and for up to maxDelay while stages work or a client loads. The
 // limit lets a node that is never idle finish hashing. A token in wake, which may be nil, ends the delay.
 func (m *Manager) waitIdle(ctx context.Context, maxDelay time.Duration, wake <-chan struct{}) (wasWoken bool, err error) {
 	for deadline := time.Now().Add(maxDelay); ctx.Err() == nil; {
@@ -96,7 +96,7 @@ func (m *Manager) waitIdle(ctx context.Context, maxDelay time.Duration, wake <-c
 			continue
 		}
 		working, rested := m.cfg.Working()
-		if !working || !time.Now().Before(deadline) {
+		if !working && !m.reads.isClientLoading() || !time.Now().Before(deadline) {
 			select {
 			case <-wake:
 				return true, nil

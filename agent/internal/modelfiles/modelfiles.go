@@ -28,8 +28,8 @@
 // Files of up to 64 MB are hashed before the agent registers, up to 256 MB in total. A file that a
 // plan uses is hashed at once, on up to two threads. The others are hashed in the background on up to
 // three, on Linux with the lowest disk priority. That slows to one piece per second while a stage loads or
-// computes. Neither uses more than half of the CPUs. Of the files of no known family, the smallest 256 GiB
-// are hashed in the background, and the others when a client first uses them.
+// computes, or a client on this PC loads. Neither uses more than half of the CPUs. Of the files of no known
+// family, the smallest 256 GiB are hashed in the background, and the others when a client first uses them.
 //
 // Every node keeps the BLAKE3 of each piece of at most 4 MiB of its files, headers included, and
 // publishes the digest of that list. A receiver checks every piece against it. A node that was

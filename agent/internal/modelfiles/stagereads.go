@@ -17,14 +17,17 @@ const (
 	minCountedReadBytes = 1 << 20
 	// maxReadGap is the longest time between two reads that still counts as reading.
 	maxReadGap = 100 * time.Millisecond
+	// clientLoadTimeout is how long a report of a client's load is valid. The node pack repeats it every 2 s.
+	clientLoadTimeout = 3 * time.Second
 )
 
 // stageReads tracks the reads of weights from this node's disks. A request may wait for them, so background work
 // yields the disk. The zero value is ready, and it is safe for concurrent use.
 type stageReads struct {
-	mu      sync.Mutex
-	running int
-	endedAt time.Time // of the latest read
+	mu               sync.Mutex
+	running          int
+	endedAt          time.Time // of the latest read
+	clientReportedAt time.Time // see Manager.NoteClientLoad
 }
 
 // open opens a file whose reads are tracked. It is a checkpoint.Opener, so it also covers the reopened files from
@@ -50,8 +53,25 @@ func (r *stageReads) begin() (end func()) {
 	}
 }
 
-// isActive reports whether a read is running, or has ended within maxReadGap.
+// NoteClientLoad records that a client on this PC reads its own models. For clientLoadTimeout, background work yields
+// to it as to a stage.
+func (m *Manager) NoteClientLoad() {
+	m.reads.mu.Lock()
+	defer m.reads.mu.Unlock()
+	m.reads.clientReportedAt = time.Now()
+}
+
+func (r *stageReads) isClientLoading() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return time.Since(r.clientReportedAt) < clientLoadTimeout
+}
+
+// isActive reports whether a client loads, or a read is running or has ended within maxReadGap.
 func (r *stageReads) isActive() bool {
+	if r.isClientLoading() {
+		return true
+	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.running > 0 || time.Since(r.endedAt) < maxReadGap
@@ -69,8 +89,8 @@ func (f trackedFile) ReadAt(dst []byte, offset int64) (int, error) {
 	return f.Opened.ReadAt(dst, offset)
 }
 
-// AwaitIdleDisk blocks while a stage reads weights from a local file, and during PauseHashing. It returns an error
-// only when ctx ends.
+// AwaitIdleDisk blocks while a stage or a client reads weights from a local file, and during PauseHashing. It returns
+// an error only when ctx ends.
 func (m *Manager) AwaitIdleDisk(ctx context.Context) error {
 	for ctx.Err() == nil && (m.reads.isActive() || m.hashes.pauses.running() != nil) {
 		backoff.Sleep(ctx, maxReadGap)

@@ -46,5 +46,7 @@ func TestBackgroundWorkWaitsForReadsOfWeights(t *testing.T) {
 		expectWait("a slow read", time.Second+2*maxReadGap)
 		time.AfterFunc(time.Second+maxReadGap/2, m.PauseHashing())
 		expectWait("a calibration", time.Second+maxReadGap)
+		m.NoteClientLoad()
+		expectWait("the report of a client's load", clientLoadTimeout)
 	})
 }

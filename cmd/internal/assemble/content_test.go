@@ -16,7 +16,10 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/distorch/distorch/cmd/internal/config"
+	"github.com/distorch/distorch/internal/base/backoff"
 	"github.com/distorch/distorch/model/checkpoint"
+	"github.com/distorch/distorch/model/safetensors"
+	"github.com/distorch/distorch/model/tensor"
 	pb "github.com/distorch/distorch/proto/distorch/v1"
 )
 
@@ -77,6 +80,43 @@ func verify(t *testing.T, conn *grpc.ClientConn) *pb.ModelStatus {
 		t.Fatalf("no demo model in %v", res.Models)
 	}
 	return res.Models[i]
+}
+
+func TestHashingYieldsToAClientsLoad(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		conn, cfg := operator(t, startCoordinator(t, testConfig(t.TempDir()))), testConfig(t.TempDir())
+		cfg.Models.Dirs = []string{t.TempDir()}
+		startAgentWith(t, "den", token(t, conn), cfg)
+		client := newWebClient(t, conn, "comfy")
+		client.json("PUT", "/v1/client/machine", map[string]any{"nodes": []string{"den"}})
+		isHashed := func() bool {
+			res, err := pb.NewControlClient(conn).ListModels(t.Context(), &pb.ListModelsRequest{AllFiles: true})
+			if err != nil {
+				t.Fatal(err)
+			}
+			i := slices.IndexFunc(res.Models, func(m *pb.ModelStatus) bool { return m.Record.Name == "new.safetensors" })
+			if i < 0 || len(res.Models[i].Copies) != 1 {
+				t.Fatalf("the new file is not in %v", res.Models)
+			}
+			return res.Models[i].Copies[0].Content != ""
+		}
+		const size = 80 << 20 // A busy agent needs 20 s for it.
+		entry := safetensors.Entry{Name: "layer.weight", DType: tensor.F32, Shape: tensor.Shape{size / 4}}
+		path := filepath.Join(cfg.Models.Dirs[0], "new.safetensors")
+		if err := safetensors.WriteFile(path, []safetensors.Data{{Entry: entry, Bytes: make([]byte, size)}}, nil); err != nil {
+			t.Fatal(err)
+		}
+		for range 7 {
+			client.json("PUT", "/v1/client/children", map[string]any{"loading": true})
+			backoff.Sleep(t.Context(), 2*time.Second)
+		}
+		if isHashed() {
+			t.Error("the agent has hashed a file at full speed during the client's load")
+		}
+		if backoff.Sleep(t.Context(), 3*time.Second); !isHashed() {
+			t.Error("the agent still yields after the client's last report has expired")
+		}
+	})
 }
 
 // TestCopies: a copy with a hole in the middle of a tensor is never used beside

@@ -82,6 +82,8 @@ class Poller:
             self._has_read_times = True
             dispatcher.post(events.TimesRead(stored_times.read(), graph.digest(baselines.describe_setup())))
             dispatcher.post(events.OriginsRead(stored_origins.read()))
+        is_loading = dispatcher.query(lambda state: state.running is not None and state.running.loads_own_files)
+        dispatcher.effects.children.reports.set_loading(is_loading)
         dispatcher.read_settings()
         self.read_queue()
         household = self._read_cluster()

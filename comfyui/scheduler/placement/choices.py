@@ -9,11 +9,10 @@ import collections
 from collections.abc import Collection
 from typing import NamedTuple
 
-from ...prompts.plan import Mode, Plan
+from ...prompts.plan import Plan
 from ..queued import Queued
 from ..state import State
 from ..timing import route_times
-from ..timing.pace import Change
 from ..workers import jobs
 from ..workers.job import Purpose
 from . import outlook
@@ -70,11 +69,10 @@ def _is_reserved(state: State, gpu: str) -> bool:
 
 def _would_slow_loading(state: State, plan: Plan, gpu: str) -> bool:
     """Returns whether a GPU needs copies of files while ComfyUI loads its own. Hashing and sending would delay that."""
-    running = state.running
-    if running is None or running.is_delegated or running.pace.done or running.pace.change is not Change.FILES:
+    if state.running is None or not state.running.loads_own_files:
         return False
     estimate = route_times.find_estimates(state, route_times.make_subject(state, plan)).by_place.get(gpu)
-    return estimate is not None and estimate.copy_seconds > 0 and running.item.plan.mode is Mode.OTHER_PCS
+    return estimate is not None and estimate.copy_seconds > 0
 
 
 def _needs_schedule(state: State, gpus: Collection[str]) -> bool:

@@ -44,6 +44,16 @@ class Reports(Reporting):
         sent = [call.args[2]["children"] for call in self.send.call_args_list]
         self.assertEqual(sent, [[{"gpu_uuid": "a", "working": is_working}] for is_working in (True, False)])
 
+    def test_comfyuis_own_load_is_reported_at_once_and_until_it_ends(self):
+        with mock.patch.object(self.reports, "wake") as wake:
+            for _ in range(2):
+                self.reports.set_loading(True)
+        wake.assert_called_once_with()
+        self.assertEqual(self.reports.report(), child_reports.WORKING_SECONDS)
+        self.reports.set_loading(False)
+        self.assertIsNone(self.reports.report())
+        self.assertEqual([call.args[2] for call in self.send.call_args_list], [{"children": [], "loading": True}])
+
     def test_an_uninformed_agents_mark_is_ignored_until_it_expires(self):
         self.send.side_effect = ClusterError("den is too old", "old_agent")
         self.children = {"a": True, "b": False}

@@ -52,6 +52,15 @@ class Planning(unittest.TestCase):
         asyncio.run(server.app.on_startup[0](server.app))
         self.start.assert_called_once_with()
 
+    def test_the_agent_is_told_whether_comfyui_loads_its_own_files(self):
+        dispatcher = self.dispatcher
+        set_loading = self.enterContext(mock.patch.object(dispatcher.effects.children.reports, "set_loading"))
+        self.enterContext(mock.patch.object(dispatcher, "post", return_value=[]))
+        dispatcher.poller.plan()
+        dispatcher._scheduler.state.running = mock.Mock(loads_own_files=True)
+        dispatcher.poller.plan()
+        self.assertEqual(set_loading.call_args_list, [mock.call(False), mock.call(True)])
+
     def test_tab_names_the_gpus_before_the_first_prompt(self):
         answer = {"nodes": [{"name": "attic", "devices": [{"name": "cuda:0", "kind": "cuda"}]}]}
         self.enterContext(mock.patch.object(gpus, "read_nodes", return_value=answer))
