@@ -40,6 +40,7 @@ class Counter:
             _install()
         self._is_on = is_on
         self._forwards: collections.Counter[int] = collections.Counter()  # By the number that ran side by side.
+        self._conditions: collections.Counter[int] = collections.Counter()  # By the number in their step.
         self._windows: list[int] = []  # The forwards of each context window of the running step.
 
     @classmethod
@@ -50,7 +51,7 @@ class Counter:
     def report(self, dispatcher: Dispatcher) -> None:
         if forwards := self.forwards_per_step:
             log.debug("distorch: this prompt has made %d forwards per step", forwards)
-            dispatcher.post(events.ForwardsCounted(forwards))
+            dispatcher.post(events.ForwardsCounted(forwards, _find_most_common(self._conditions)))
 
     @contextlib.contextmanager
     def counting(self) -> Iterator[None]:
@@ -64,7 +65,7 @@ class Counter:
     @property
     def forwards_per_step(self) -> int:
         """It is 0 if no sampler has run. If the steps differ, it describes those with most of the forwards."""
-        return self._forwards.most_common(1)[0][0] if self._forwards else 0
+        return _find_most_common(self._forwards)
 
     def count_step(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self._windows = []
@@ -73,6 +74,8 @@ class Counter:
             options = kwargs["model_options"] if "model_options" in kwargs else args[4]
             for width in [sum(self._windows)] if _may_overlap_windows(options) else self._windows:
                 self._forwards += {width: width}
+            count = sum(map(bool, kwargs["conds"] if "conds" in kwargs else args[1]))
+            self._conditions += {count: count}
         return result
 
     def count_window(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -80,6 +83,10 @@ class Counter:
         with _ignoring_errors():
             self._windows.append(_count_forwards(*args, **kwargs))
         return original(*args, **kwargs)
+
+
+def _find_most_common(counts: collections.Counter[int]) -> int:
+    return counts.most_common(1)[0][0] if counts else 0
 
 
 @contextlib.contextmanager

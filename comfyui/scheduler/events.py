@@ -462,6 +462,7 @@ class ForwardsCounted(Event):
     """ComfyUI has computed the running prompt with its own models, and has counted their calls."""
 
     per_step: int  # The rows of all model calls of a step: conditions, images and context windows.
+    conditions: int = 1  # Of a step, even if a patch makes one forward of them.
 
 
 @dataclass(frozen=True)

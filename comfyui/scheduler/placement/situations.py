@@ -70,7 +70,7 @@ def describe(state: State, item: Queued, waiting: int = 0, is_at_turn: bool = Fa
     exceeds_ram = estimates.exceeds_ram and not state.forecast.has_run_at(plan, HERE)
     allows_single_images = state.settings.shares_images is not False
     may_share = allows_single_images and not need and idle_gpus.may_share(state, item, waiting, has_waited)
-    has_parts = plan.has_tokens or route_times.count_forwards(state, plan) > 1
+    has_parts = plan.has_tokens or route_times.count_rows(state, plan) > 1
     return Situation(
         options=by_place,
         pin=pin,

@@ -26,7 +26,7 @@ from .pace import Loaded
 
 def record_forwards(state: State, running: Running, event: events.ForwardsCounted) -> None:
     if running.item.plan.mode is Mode.OTHER_PCS:
-        route_times.record_forwards(state, running.item.plan, event.per_step)
+        route_times.record_forwards(state, running.item.plan, event.per_step, event.conditions)
 
 
 def note_sampling(state: State, running: Running, event: events.SamplingEnded) -> None:

@@ -40,6 +40,7 @@ CORRECTION_SAMPLES = 3
 SLOW_COUNT = "slow prompts"  # It counts ComfyUI's consecutive prompts that took much longer than estimated.
 MEMORY_COUNT = "prompts out of memory"  # It counts its consecutive prompts that ran out of memory.
 FORWARDS = "forwards per step"
+CONDITIONS = "conditions per step"
 MIXED_TOTAL = "total with any numerics"  # Automatic must not take Engine.MIXED's time for another engine's.
 
 
@@ -65,8 +66,14 @@ def count_forwards(state: State, plan: Plan) -> int:
     return int(_find(state, HERE, plan.kind, FORWARDS) or plan.forwards_per_step)
 
 
-def record_forwards(state: State, plan: Plan, forwards_per_step: int) -> None:
+def count_rows(state: State, plan: Plan) -> int:
+    """Returns the parts of a step that a partner could take. A patch keeps only a split model's conditions together."""
+    return max(count_forwards(state, plan), int(_find(state, HERE, plan.kind, CONDITIONS) or 0))
+
+
+def record_forwards(state: State, plan: Plan, forwards_per_step: int, conditions: int) -> None:
     _add(state, Key(HERE, plan.kind, FORWARDS), forwards_per_step)
+    _add(state, Key(HERE, plan.kind, CONDITIONS), conditions)
 
 
 def make_subject(state: State, plan: Plan, is_all_together: bool = False) -> Subject:
@@ -280,7 +287,7 @@ def _has_timed_kernels(state: State, plan: Plan) -> bool:
 
 def time_rows(state: State, plan: Plan, gpu: str, here: Timing) -> Timing | None:
     """Returns None unless ComfyUI and a partner are clearly faster than ComfyUI, and faster than that GPU alone."""
-    speedup = state.forecast.shared_speedup(plan, count_forwards(state, plan), [gpu])
+    speedup = state.forecast.shared_speedup(plan, count_rows(state, plan), [gpu])
     saved_seconds = _expect_sampling_seconds(state, plan, here) * (1 - 1 / speedup)
     is_better_alone = speedup * state.forecast.slowdown(plan, gpu) <= 1 + 1e-9  # ComfyUI would get no row.
     if speedup < MIN_SHARED_SPEEDUP or is_better_alone or saved_seconds < MIN_SAVED_SECONDS:

@@ -16,6 +16,7 @@ from prompts import node, plan_of, pure, sampler, unchanged
 
 from comfyui.comfy_internals.host import call_cache, provenance
 from comfyui.executor import counting
+from comfyui.scheduler import events
 
 CLASSES = {
     **dict.fromkeys(("Empty", "RepeatLatentBatch", "LatentBatch", "LatentFromBatch", "RebatchLatents"), pure("LATENT")),
@@ -100,9 +101,10 @@ class Counts(unittest.TestCase):
             self.step(1, 3)
         self.assertEqual(self.counter.forwards_per_step, 6)
 
-    def test_a_patch_inside_the_model_keeps_the_rows_together(self):
+    def test_a_patch_inside_the_model_makes_one_forward_of_both_conditions(self):
         self.step(2, 3, patches={"attn1_patch": [print]})
-        self.assertEqual(self.counter.forwards_per_step, 1)
+        self.counter.report(dispatcher := mock.Mock())
+        dispatcher.post.assert_called_once_with(events.ForwardsCounted(per_step=1, conditions=2))
 
     def test_windows_count_unless_a_wrapper_would_see_their_rehearsal(self):
         for wrapper, expected in ((context_windows.add_window, 2), (call_cache.Call.run, 6)):

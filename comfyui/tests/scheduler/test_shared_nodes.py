@@ -108,6 +108,13 @@ class SharedNodes(Script):
             self.assertEqual(self.end_prompt().team is not None, is_temporary)
             self.assertIn("of its patch", self.state.records.recent[-1].reason)
 
+    def test_a_patched_model_keeps_its_team_if_its_steps_have_two_conditions(self):
+        for conditions in (2, 1):
+            self.take()
+            self.sample("sampler")
+            self.post(events.ForwardsCounted(per_step=1, conditions=conditions))
+            self.assertEqual(self.end_prompt().team is not None, conditions == 2)
+
     def test_a_slow_division_of_a_face_costs_the_first_sampler_no_team(self):
         self.take(**add_detailer())
         self.sample("sampler")
