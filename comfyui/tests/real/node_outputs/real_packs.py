@@ -30,11 +30,16 @@ def face_detailer(g):
     return g.add("FaceDetailer", **g.list_settings(**parts), guide_size=64, max_size=64, noise_mask_feather=0)
 
 
-def ip_adapter(g):
-    adapter = g.add("IPAdapterModelLoader", ipadapter_file="adapter.safetensors")
+def load_with_ip_adapter(g, **inputs):
+    g.load(ckpt_name="xl_attentive.safetensors")
+    adapter = g.add("IPAdapterModelLoader", ipadapter_file="narrow.safetensors")
     vision = g.add("CLIPVisionLoader", clip_name="vit.safetensors")
     image = g.add("EmptyImage", width=64, height=64, color=255)
-    return g.load().patch("IPAdapterAdvanced", ipadapter=adapter, clip_vision=vision, image=image).render(steps=20)
+    return g.patch("IPAdapterAdvanced", ipadapter=adapter, clip_vision=vision, image=image, **inputs)
+
+
+def ip_adapter(g, **inputs):
+    return load_with_ip_adapter(g, **inputs).render(steps=20)
 
 
 def clown_sampler(g):
@@ -154,6 +159,11 @@ class RealPacks(Case):
         first, second = (self.pc.compute(self.pc.make(build, self.tag)) for build in (efficient_sampler, masked))
         numpy.testing.assert_array_equal(second.values, first.values)
         self.assertFalse(numpy.array_equal(self.pc.compute_fresh(masked).values, second.values))
+
+    def test_the_ip_adapter_changes_the_image(self):
+        """It patches blocks by their numbers, and silently skips those without attention."""
+        without = self.pc.compute_fresh(lambda g: ip_adapter(g, weight=0.0))
+        self.assertGreater(numpy.abs(self.pc.compute_fresh(ip_adapter).values - without.values).mean(), 1 / 255)
 
     def test_pixels_fp8_with_lora(self):
         """ComfyUI rounds the patched weights only after its first forward, so the reference has the same history."""

@@ -10,6 +10,7 @@ import numpy
 from one_pc.pc import SECOND_GPU
 
 from .pc import Case
+from .real_packs import load_with_ip_adapter
 
 MAX_ERROR = 1e-4  # Of a pixel between 0 and 1, in float32.
 # Of 255. A detailer rounds its image to 8 bits before each face, and a sampling amplifies each flipped level.
@@ -150,14 +151,6 @@ class SharedSteps(SharingCase):
 def add_power_lora(g):
     g.patch("Power Lora Loader (rgthree)", lora_1={"on": True, "lora": "xl_lokr.safetensors", "strength": 0.8})
     return g
-
-
-def load_with_ip_adapter(g, **inputs):
-    g.load(ckpt_name="xl_attentive.safetensors")
-    adapter = g.add("IPAdapterModelLoader", ipadapter_file="narrow.safetensors")
-    vision = g.add("CLIPVisionLoader", clip_name="vit.safetensors")
-    image = g.add("EmptyImage", width=64, height=64, color=255)
-    return g.patch("IPAdapterAdvanced", ipadapter=adapter, clip_vision=vision, image=image, **inputs)
 
 
 def add_face_detailer(g, image, faces=1, **inputs):
