@@ -44,6 +44,7 @@ class Unusable(Exception):
         self.culprit = culprit
         self.has_other_model = has_other_model
         self.is_stale = is_stale
+        self.written_variable = ""  # Its name, if the cause is that a step has written one.
 
 
 class PartnerLink:
@@ -131,7 +132,7 @@ class PartnerLink:
         with self._reading():
             assert self._variables is not None
             for label in (*self._variables["assigned"], *self._variables["filled"]):
-                raise self._refuse(f"a patch that writes the variable {labels.show(label)}")
+                raise self._refuse_write(label)
             return dict(self._variables["read"])
 
     def confirm_wait(self, saved_seconds: float, waited_seconds: float) -> None:
@@ -173,6 +174,11 @@ class PartnerLink:
     def _refuse(self, difference: str, has_other_model: bool = False, is_stale: bool = False) -> Unusable:
         return Unusable(Reason.OTHER_SAMPLING(difference=difference), self.partner, has_other_model, is_stale)
 
+    def _refuse_write(self, label: str) -> Unusable:
+        error = self._refuse(f"written the variable {labels.show(label)}")
+        error.written_variable = labels.show(label)
+        return error
+
     def _compare(self, greeting: steps.Greeting) -> None:
         """The worker must have the same models and code."""
         if difference := models.find_other_model(self._identity, greeting["identity"]):
@@ -193,7 +199,9 @@ class PartnerLink:
         if found := pack_files.find_mismatch(observed["files"], labels.list_installed_packs()):
             raise self._refuse(f"looked for {found.describe(self.partner.gpu)}", is_stale=True)
         used = observed["variables"]
-        if label := used["changed"] or self._tracer.variables.find_difference(used, None, self._job.job.is_guest):
+        if used["changed"]:
+            raise self._refuse_write(used["changed"])
+        if label := self._tracer.variables.find_difference(used, None, self._job.job.is_guest):
             raise self._refuse(f"another value of the variable {labels.show(label)}")
 
 

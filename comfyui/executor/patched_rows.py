@@ -22,7 +22,7 @@ from ..prompts import graph
 from ..scheduler.reasons import Reason
 from ..shared_forward import patches, row_proofs, state, steps
 from ..shared_forward.row_proofs import RowProof
-from .partner_link import Partners
+from .partner_link import Partners, Unusable
 from .shared_rows import Part, SharedRows
 from .shared_steps import Outputs, Step
 
@@ -63,6 +63,12 @@ class PatchedRows(SharedRows):
 
     def find_obstacle(self, guider: Any) -> str:
         return self.refusal
+
+    def _end(self, cause: Unusable) -> None:
+        if cause.written_variable:
+            clause = Reason.WRITES_VARIABLE(node=self.patch.node, variable=cause.written_variable)
+            cause = Unusable(clause, cause.culprit)
+        super()._end(cause)
 
     def _sample(self, guider: Any, *args: Any) -> torch.Tensor:
         latent = super()._sample(guider, *args)
@@ -143,7 +149,10 @@ class PatchedRows(SharedRows):
         self._proof.note_variables(link.list_read_variables())
         dtype = step.model.manual_cast_dtype or step.model.get_dtype()
         for index, output in zip(expected, outputs):
-            if not row_proofs.agree(step.x, whole[index], output.to(step.x.device), dtype):
+            compared = step.x, whole[index], output.to(step.x.device)
+            others = (whole[each] for each, listed in enumerate(step.conds) if listed and each != index)
+            is_mixed = any(row_proofs.is_mixed(*compared, other, dtype) for other in others)
+            if is_mixed or not row_proofs.agree(*compared, dtype):
                 self._refuse(Reason.MIXES_ROWS(node=self.patch.node))
         self._proof.passed.update(() if self.refusal else tried)
 

@@ -101,6 +101,7 @@ class Reason(enum.Enum):
     UNSHAREABLE_PATCH = "{node} may need all parts of a step on one GPU. Bypass it to share the steps"
     MIXES_ROWS = "{node} gives another result if a step is divided. Bypass it to share the steps"
     KEEPS_STATE = "{node} keeps values from one step for later. Bypass it to share the steps"
+    WRITES_VARIABLE = "a step with {node} writes the variable {variable}. Bypass that node to share the steps"
     PATCH_ON_TRIAL = (
         "{node} patches the model, so the GPUs first compare divided steps with whole ones. "
         "Once they all agree, each Run with these settings is shared"

@@ -19,6 +19,10 @@ MAX_ERROR = 0.01  # Of a prediction in a 16-bit type. A row alone gets other ker
 MAX_FLOAT32_ERROR = 1e-3
 LOCAL_SIDE = 8  # An area of the latent with this side may have LOCAL_FACTOR times that error.
 LOCAL_FACTOR = 2
+# An error with this cosine to the difference of two rows may have only ALIGNED_FRACTION of the limit. Rounding reaches
+# at most 0.71, if the rows differ only by their own rounding.
+MIXING_COSINE = 0.8
+ALIGNED_FRACTION = 0.1
 MAX_PROOFS = 256
 MAX_STORED_PROOFS = 64
 FILE = JsonFile("distorch-trials.json", "the trials of patches")  # It has only digests and the names of variables.
@@ -83,10 +87,25 @@ def _parse(content: Any) -> LRU[str, RowProof]:
 
 def agree(x: torch.Tensor, whole: torch.Tensor, part: torch.Tensor, dtype: torch.dtype) -> bool:
     """Compares two denoised latents. The error is relative to the model's change of x, which is small in late steps."""
-    limit = MAX_FLOAT32_ERROR if dtype is torch.float32 else MAX_ERROR
+    limit = _find_limit(dtype)
     error, change = ((each - whole).float().square().mean(1) for each in (part, x))
     bound = limit**2 * change.reshape(len(change), -1).mean(1)
     rows = error.reshape(len(error), -1, *(error.shape[-2:] if error.dim() > 2 else (1, error[0].numel())))
     window = [min(side, LOCAL_SIDE if error.dim() > 2 else LOCAL_SIDE**2) for side in rows.shape[-2:]]
     local = torch.nn.functional.avg_pool2d(rows, window, ceil_mode=True).flatten(1).amax(1)
     return bool(((rows.flatten(1).mean(1) <= bound) & (local <= LOCAL_FACTOR**2 * bound)).all())
+
+
+def is_mixed(x: torch.Tensor, whole: torch.Tensor, part: torch.Tensor, other: torch.Tensor, dtype: torch.dtype) -> bool:
+    """Returns whether the error of a part lies along the difference to other, the whole step's other condition.
+
+    Guidance amplifies that difference, which can be smaller than the limit of agree. Rounding has no such direction.
+    """
+    error, change, difference = ((each - whole).float().flatten(1) for each in (part, x, other))
+    error_norm = error.norm(dim=1)
+    is_aligned = (error * difference).sum(1).abs() > MIXING_COSINE * error_norm * difference.norm(dim=1)
+    return bool((is_aligned & (error_norm > ALIGNED_FRACTION * _find_limit(dtype) * change.norm(dim=1))).any())
+
+
+def _find_limit(dtype: torch.dtype) -> float:
+    return MAX_FLOAT32_ERROR if dtype is torch.float32 else MAX_ERROR

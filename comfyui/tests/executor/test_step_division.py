@@ -4,6 +4,8 @@
 """Which steps ComfyUI may share with a partner, and how it divides them."""
 
 import os
+import pathlib
+import tempfile
 import types
 import unittest
 from unittest import mock
@@ -11,10 +13,11 @@ from unittest import mock
 import nodes
 import torch
 
-from comfyui.executor import shared_steps
+from comfyui.executor import shared_node, shared_steps
 from comfyui.executor.patched_rows import Patch, PatchedRows
 from comfyui.executor.shared_rows import Part, SharedRows, divide_step
 from comfyui.shared_forward import patches, row_proofs, state
+from comfyui.workers.planning import sources
 
 ALL = slice(None)
 
@@ -134,6 +137,16 @@ class Calls(unittest.TestCase):
         self.assertFalse(self.is_shared(lambda conds: conds["negative"][0].update(strength=0.5)))
 
 
+class Sizes(unittest.TestCase):
+    def test_a_packs_tile_of_256_pixels_stays_whole_unless_four_make_a_batch(self):
+        shared = mock.Mock(_is_own=False, _name="the upscaler", team=mock.Mock(divides_tokens=False))
+        model = types.SimpleNamespace(latent_format=object())
+        for images, side in ((1, 512), (4, 256)):
+            shared_node.SharedNode._check_size(shared, model, torch.zeros(images, 4, side // 8, side // 8))
+        with self.assertRaisesRegex(shared_node.StaysWhole, "the upscaler samples fewer than 512 × 512 pixels"):
+            shared_node.SharedNode._check_size(shared, model, torch.zeros(1, 4, 32, 32))
+
+
 class Patches(unittest.TestCase):
     def test_code_inside_the_model_call_is_named_and_only_some_of_it_can_be_compared(self):
         patch = make_function("/ComfyUI/comfy_extras/nodes_sag.py")
@@ -212,6 +225,70 @@ class Waits(unittest.TestCase):
             self.assertEqual(
                 [0 < call.args[0] <= 4 for call in link.answers_within.call_args_list], [True] * has_joined
             )
+
+
+class FaintMixing(unittest.TestCase):
+    """The two conditions differ by a hundredth of the model's change, so each error is below the limit of agree."""
+
+    def setUp(self):
+        draws = torch.randn(6, 1, 4, 32, 32, generator=torch.Generator().manual_seed(1))
+        self.positive, self.difference, self.noises = draws[0], 0.01 * draws[1], draws[2:]
+
+    def explain_refusal(self, whole, parts):
+        link = mock.Mock(**{"receive.return_value": parts, "list_read_variables.return_value": {}})
+        sampling = PatchedRows(Patch("n", "o", "v", True), mock.Mock(links=[link], trial_seconds=0.0), 100)
+        conds = [make_condition(), make_condition()]
+        model = mock.Mock(manual_cast_dtype=torch.float16)
+        step = shared_steps.Step(None, model, conds, torch.zeros_like(self.positive), torch.ones(1), {}, ["a", "b"])
+        with mock.patch.object(state, "row_proofs", row_proofs.RowProofs(), create=True):
+            sampling._compare(step, whole, {"a": Part([0], ALL), "b": Part([1], ALL)})
+            return sampling.refusal
+
+    def test_a_patch_that_changes_the_guidance_by_a_third_fails_its_trial(self):
+        for share in (-1 / 3, 1 / 3):
+            whole = [self.positive, self.positive + (1 + share) * self.difference]
+            parts = [self.positive, self.positive + self.difference + 0.001 * self.noises[0]]
+            self.assertIn("gives another result", self.explain_refusal(whole, parts), share)
+
+    def test_rounding_passes_even_if_the_conditions_differ_only_by_it(self):
+        for difference in (self.difference, 0):
+            exact = [self.positive, self.positive + difference]
+            whole = [each + 0.005 * noise for each, noise in zip(exact, self.noises)]
+            for rounding in (0, 0.005):
+                parts = [each + rounding * noise for each, noise in zip(exact, self.noises[2:])]
+                self.assertEqual(self.explain_refusal(whole, parts), "", rounding)
+
+
+class CodeOfAProof(unittest.TestCase):
+    """A stored proof has this digest in its key. The scenes of queues cover that key with an updated pack."""
+
+    def setUp(self):
+        root = self.enterContext(tempfile.TemporaryDirectory())
+        self.enterContext(mock.patch.object(sources, "find_root", return_value=root))
+        self.addCleanup(self.forget_digests)
+        self.file = pathlib.Path(root, "comfy_extras", "nodes_patch.py")
+        self.file.parent.mkdir()
+
+    def forget_digests(self):
+        sources.read_comfyui.cache_clear()
+        sources.digest_code.cache_clear()
+
+    def digest(self, text, start_time):
+        """Returns the digest in a ComfyUI that has started at a time. Its file was written at time 1000."""
+        self.file.write_text(text, encoding="utf-8")
+        os.utime(self.file, (1000, 1000))
+        self.forget_digests()
+        with mock.patch.object(sources, "START_TIME", start_time):
+            return sources.digest_code(frozenset())
+
+    def test_it_outlasts_a_restart_but_no_change_of_comfyuis_source(self):
+        first = self.digest("mixes = False", 2000)
+        self.assertEqual(self.digest("mixes = False", 3000), first)
+        self.assertNotEqual(self.digest("mixes = True", 3000), first)
+
+    def test_after_an_update_of_a_running_comfyui_it_holds_only_in_that_process(self):
+        digests = [self.digest("mixes = True", start_time) for start_time in (500, 600, 2000)]
+        self.assertEqual(len(set(map(tuple, digests))), 3)
 
 
 class Proofs(unittest.TestCase):

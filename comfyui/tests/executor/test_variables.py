@@ -28,8 +28,10 @@ import torch
 
 from comfyui.comfy_internals.host import file_stamps
 from comfyui.executor import partner_link
+from comfyui.executor.patched_rows import Patch, PatchedRows
 from comfyui.node_outputs.variables import accesses, labels, model_ages, model_caches, tracing, usage
 from comfyui.node_outputs.variables.watch import VariableWatch
+from comfyui.workers.child import launch
 from comfyui.workers.protocol import payload
 
 HEADER = "import collections, functools, itertools, logging, random, threading, torch\n"
@@ -609,9 +611,8 @@ class Variables(unittest.TestCase):
             used = {**usage.make_empty(), "assigned": {label: {"value": torch.ones(1), "is_image": False}}}
             self.assertEqual(self.variables.find_unassignable(used, self.own_node, is_guest=True), label)
 
-    def test_the_rows_of_a_partner_with_another_variable_are_refused(self):
-        self.load("GAIN = 1.0\ndef run(self, text): return GAIN")
-        x = torch.ones(1)
+    def link_partner(self, x):
+        """Returns the link to a partner whose step has run the node, and has returned x."""
         with self.watch.watching(None, ()) as observation:
             self.childs_node.run("")
         observed = {"variables": observation.usage, "code": {}, "unused_code": [], "files": {}}
@@ -619,6 +620,21 @@ class Variables(unittest.TestCase):
         tracer = mock.Mock(variables=self.variables, code=mock.Mock(describe=dict))
         link = partner_link.PartnerLink(mock.Mock(), tracer, "sampler", mock.Mock(), mock.Mock())
         link._job = mock.Mock(job=mock.Mock(is_guest=False), rows=mock.Mock(await_answer=lambda _: answer))
+        return link
+
+    def test_a_patch_that_writes_a_variable_is_named_with_the_remedy(self):
+        x = torch.ones(1)
+        for body in ("SEEN.append(1)", "global SEEN; SEEN = [1]"):
+            self.load(f"SEEN = []\ndef run(self, text): {body}")
+            partners = mock.Mock(links=[self.link_partner(x)], has_left=False, saved_seconds=0.0, waited_seconds=0.0)
+            sampling = PatchedRows(Patch("node 3", "", "", True), partners, 100)
+            sampling._try(functools.partial(sampling._receive, [x]))
+            clause = "a step with node 3 writes the variable my_code.SEEN. Bypass that node to share the steps"
+            self.assertEqual(str(partners.dismiss.call_args.args[0]), clause, body)
+
+    def test_the_rows_of_a_partner_with_another_variable_are_refused(self):
+        self.load("GAIN = 1.0\ndef run(self, text): return GAIN")
+        link = self.link_partner(x := torch.ones(1))
         self.assertEqual(link.receive(0, 0), [x])
         self.own.GAIN = 2.0
         with self.assertRaisesRegex(partner_link.Unusable, "another value of the variable my_code.GAIN"):
@@ -741,3 +757,21 @@ class Variables(unittest.TestCase):
 class WithoutMonitoring(Variables):
     def setUp(self):
         self.enterContext(mock.patch("comfyui.node_outputs.variables.tracing.reporting", tracing._tracing))
+
+    def test_a_thread_with_a_forwarding_hook_can_run_a_node(self):
+        """A guest's job thread has the hook of launch.py. One that an earlier node has started has that node's hook."""
+
+        def start_thread():
+            pool = self.enterContext(concurrent.futures.ThreadPoolExecutor(1))
+            pool.submit(int).result()
+            return pool
+
+        self.addCleanup(threading.settrace, threading.gettrace())
+        self.addCleanup(threading.setprofile, threading.getprofile())
+        launch.forward_thread_hooks()
+        pools = [start_thread()]
+        with tracing.reporting(mock.Mock(**{"needs_lines.return_value": False})):
+            pools.append(start_thread())
+        for pool in pools:
+            self.load("H = []\ndef run(self, text): H.append(text)")
+            self.assertEqual(pool.submit(self.serve).result(), "changed my_code.H")
