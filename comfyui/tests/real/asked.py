@@ -22,7 +22,7 @@ RECORD = pathlib.Path(__file__).resolve().parents[1] / "models.json"
 LIMIT = 1e-4
 # These nodes multiply the timestep by 1,000, and the demo model does so again. At angles of a
 # million radians the last bit of a frequency matters, and PyTorch's exp rounds it differently
-# on different CPUs (docs/numerics.md).
+# on different CPUs (docs/concepts/determinism.md).
 WIDER_LIMITS = {"ModelSamplingSD3": 5e-3, "MiniMaxH3SigmaShift": 5e-3}
 # These nodes patch parts that only a U-Net has, so they are asked with one.
 UNET_NODES = (
