@@ -94,10 +94,10 @@ type WorstCase struct {
 type Table struct {
 	Section string `toml:"section,omitempty"` // a heading, or "" to continue the previous section
 	Method  string `toml:"method,multiline"`  // Markdown, with links relative to the pages
-	// CommandPart selects this table for the first rows of each command that contains it.
-	CommandPart string       `toml:"command_part,omitempty"`
-	Favourable  []Favourable `toml:"favourable,omitempty"`
-	Runs        []*Run       `toml:"run"`
+	// CommandParts select this table for the first rows of each command that contains one of them.
+	CommandParts []string     `toml:"command_parts,omitempty"`
+	Favourable   []Favourable `toml:"favourable,omitempty"`
+	Runs         []*Run       `toml:"run"`
 }
 
 // Favourable marks rows that meet their target only by a favourable method. They count as missed
@@ -161,7 +161,7 @@ func Record(root string, measured Run) error {
 }
 
 // replaceRows keeps each row in the table that has its method. A row with a new name follows the row before it.
-// The rows of a new command go to the table whose CommandPart it contains, or else to the last table.
+// The rows of a new command go to the table that has a part of it in CommandParts, or else to the last table.
 func (d *Data) replaceRows(measured Run) {
 	isReplaced := func(r *Run) bool { return r.Command == measured.Command }
 	if len(d.Tables) == 0 {
@@ -170,7 +170,7 @@ func (d *Data) replaceRows(measured Run) {
 	if !slices.ContainsFunc(d.Runs(), isReplaced) {
 		destination := d.Tables[len(d.Tables)-1]
 		for _, t := range d.Tables {
-			if t.CommandPart != "" && strings.Contains(measured.Command, t.CommandPart) {
+			if slices.ContainsFunc(t.CommandParts, func(part string) bool { return strings.Contains(measured.Command, part) }) {
 				destination = t
 			}
 		}
