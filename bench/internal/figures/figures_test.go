@@ -245,7 +245,7 @@ row = "(.*): gain"
 times = "alone {baseline}.* distorch {time}"
 [[table]]
 section = "Queues"
-command_part = "queue-"
+command_parts = ["queue-"]
 [[table]]
 section = "Others"`
 	writeFile(t, root, DataFile, tables)
