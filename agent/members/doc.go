@@ -23,9 +23,8 @@
 // has cost 3 % of a forward, in one forward or accumulated over several. If the numerics class
 // depends on the shares (/tokens2), the plan's shares never change.
 //
-// Each member computes the head and the tail for its own tokens, except that the leader computes
-// LTX-2's tail alone. If the leader takes all text tokens, the followers do not load the weights
-// that only the text uses.
+// Each member computes the head and the tail for its own tokens. If the leader takes all text
+// tokens, the followers do not load the weights that only the text uses.
 //
 // # Batch invariance
 //
