@@ -59,12 +59,16 @@ func dispatchScenes() []dispatchScene {
 			pcs: twoPCs, workload: workload{model: "sdxl", hasNewStrengths: true}, prompts: 8,
 		},
 		{
+			name: "one-pc-lora-sweep", title: "SDXL with a new LoRA strength each, two equal GPUs in one PC",
+			pcs: onePC, workload: workload{model: "sdxl", hasNewStrengths: true}, prompts: 4, minShare: 1 / 1.05,
+		},
+		{
 			name: "two-checkpoints", title: "two alternating SDXL checkpoints, two PCs",
 			pcs: twoPCs, workload: workload{model: "sdxl", isPlainUNet: true, variants: 2}, prompts: 16,
 		},
 		{
 			name: "four-pcs", title: "SDXL, four PCs",
-			pcs: slices.Concat(twoPCs, twoPCs), workload: plainSDXL, prompts: 32, minShare: 0.9,
+			pcs: slices.Concat(twoPCs, twoPCs), workload: plainSDXL, prompts: 32,
 		},
 		{
 			name: "fast-gpus", title: "SDXL, two PCs with an RTX 4090",

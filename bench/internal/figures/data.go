@@ -41,6 +41,7 @@ const (
 type Data struct {
 	Headlines   []Headline   `toml:"headline,omitempty"`
 	Comparisons []Comparison `toml:"comparison,omitempty"`
+	WorstCases  []WorstCase  `toml:"worst_case,omitempty"`
 	Tables      []*Table     `toml:"table"`
 }
 
@@ -80,14 +81,23 @@ type Comparison struct {
 	Tolerance float64 `toml:"tolerance,omitempty"`
 }
 
+// WorstCase is one target for many rows, also of several commands. The worst of their values must meet it.
+type WorstCase struct {
+	Title   string  `toml:"title"`
+	Section string  `toml:"section"`
+	Row     string  `toml:"row"` // a regular expression for the whole name
+	Limit   float64 `toml:"limit"`
+	IsMax   bool    `toml:"is_max,omitempty"` // no value may be above Limit, instead of below it
+}
+
 // Table has the runs that share a method.
 type Table struct {
 	Section string `toml:"section,omitempty"` // a heading, or "" to continue the previous section
 	Method  string `toml:"method,multiline"`  // Markdown, with links relative to the pages
-	// CommandPart selects this table for the first rows of each command that contains it.
-	CommandPart string       `toml:"command_part,omitempty"`
-	Favourable  []Favourable `toml:"favourable,omitempty"`
-	Runs        []*Run       `toml:"run"`
+	// CommandParts select this table for the first rows of each command that contains one of them.
+	CommandParts []string     `toml:"command_parts,omitempty"`
+	Favourable   []Favourable `toml:"favourable,omitempty"`
+	Runs         []*Run       `toml:"run"`
 }
 
 // Favourable marks rows that meet their target only by a favourable method. They count as missed
@@ -151,7 +161,7 @@ func Record(root string, measured Run) error {
 }
 
 // replaceRows keeps each row in the table that has its method. A row with a new name follows the row before it.
-// The rows of a new command go to the table whose CommandPart it contains, or else to the last table.
+// The rows of a new command go to the table that has a part of it in CommandParts, or else to the last table.
 func (d *Data) replaceRows(measured Run) {
 	isReplaced := func(r *Run) bool { return r.Command == measured.Command }
 	if len(d.Tables) == 0 {
@@ -160,7 +170,7 @@ func (d *Data) replaceRows(measured Run) {
 	if !slices.ContainsFunc(d.Runs(), isReplaced) {
 		destination := d.Tables[len(d.Tables)-1]
 		for _, t := range d.Tables {
-			if t.CommandPart != "" && strings.Contains(measured.Command, t.CommandPart) {
+			if slices.ContainsFunc(t.CommandParts, func(part string) bool { return strings.Contains(measured.Command, part) }) {
 				destination = t
 			}
 		}
