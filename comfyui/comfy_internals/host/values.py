@@ -33,6 +33,7 @@ MAX_DEPTH = 64
 MAX_ITEMS = 2_000_000
 MAX_HEADER_BYTES = 100_000_000  # the limit of the safetensors library
 ALIGNMENT = 64  # PyTorch aligns its own tensors so, and the rounding of some CPU kernels depends on that.
+MIN_MAPPED_BYTES = 4 << 20  # A smaller block is copied, so that a mask or a sound does not keep a video in RAM.
 NUMPY_KINDS = "biufcSUmM"  # excludes objects and records
 
 SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple, "size": torch.Size}
@@ -125,7 +126,7 @@ def read(read_into: Callable[[memoryview], object], size: int, device: torch.dev
 
 
 def read_mapped(memory: mmap.mmap, device: torch.device) -> Any:
-    """Is like read for memory that write has filled with ALIGNMENT. Its CPU tensors use that memory without a copy.
+    """Is like read for memory that write has filled with ALIGNMENT. Large CPU tensors use it without a copy.
 
     They keep a reference to the memory, which must not be closed.
     """
@@ -136,7 +137,8 @@ def read_mapped(memory: mmap.mmap, device: torch.device) -> Any:
         blocks = []
         for size in sizes:
             if size:
-                blocks.append(torch.frombuffer(memory, dtype=torch.uint8, count=size, offset=offset))
+                block = torch.frombuffer(memory, dtype=torch.uint8, count=size, offset=offset)
+                blocks.append(block if size >= MIN_MAPPED_BYTES else block.clone())
             else:
                 blocks.append(torch.empty(0, dtype=torch.uint8))
             offset += _align(size, ALIGNMENT)

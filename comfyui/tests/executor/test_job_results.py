@@ -192,6 +192,7 @@ class SharedMemory(unittest.TestCase):
     def setUp(self):
         self.enterContext(mock.patch.object(result_parts, "MAX_WHOLE_BYTES", 1000))
         self.enterContext(mock.patch.object(answers, "MAX_RAM_BYTES", 0))
+        self.enterContext(mock.patch.object(values, "MIN_MAPPED_BYTES", 1000))
         self.answers = answers.Answers(spare_ram_bytes=10_000)
         self.addCleanup(self.answers.close)
         self.results = NodeResults(self.answers)
@@ -207,7 +208,7 @@ class SharedMemory(unittest.TestCase):
     def send(self, value, name=NAME):
         return result_parts.send_in_shared_memory(self.results.add_part, self.offer, 1, name, value)
 
-    def test_comfyui_gets_aligned_tensors_that_use_the_memory_until_their_end(self):
+    def test_comfyui_gets_aligned_tensors_and_only_large_ones_keep_the_memory(self):
         video = torch.rand(3, 5, 7, 11).movedim(1, -1)
         value = [b"odd", torch.empty(0, 2), video, torch.arange(7), video]
         expected = payload.encode(value, "")
@@ -218,10 +219,10 @@ class SharedMemory(unittest.TestCase):
         self.assertEqual([tensor.data_ptr() % values.ALIGNMENT for tensor in read[2:]], [0, 0, 0])
         self.assertIsNone(self.results.read(NAME), "the first reader may have written into it")
         self.answers.close()
-        self.assertEqual(read[3].add_(1).tolist(), [*range(1, 8)])
-        self.assertIn(read[3].numpy().tobytes(), self.mappings[0]()[:])
+        self.assertIn(read[2].fill_(0.5).numpy().tobytes(), self.mappings[0]()[:])
+        small = read[3]
         del read
-        self.assertIsNone(self.mappings[0]())
+        self.assertEqual((self.mappings[0](), small.tolist()), (None, [*range(7)]))
 
     def test_a_small_result_and_one_beyond_the_spare_ram_are_left_to_the_pipe(self):
         sizes = [self.send(torch.rand(count), str(index)) for index, count in enumerate((10, 2000, 2000))]
@@ -239,10 +240,21 @@ class SharedMemory(unittest.TestCase):
             self.send(torch.rand(500))
         self.assertIsNone(self.results.read(NAME))
 
+    @unittest.skipUnless(sys.platform == "linux", "Windows has no fork")
+    def test_a_write_does_not_reach_another_mapping(self):
+        """A forked process has such a mapping."""
+        address, file = shared_memory.create(3)
+        with file:
+            first, second = shared_memory.attach(address), shared_memory.attach(address)
+            file.write(b"old")
+        first[:1] = b"O"
+        self.assertEqual((first[:], second[:]), (b"Old", b"old"))
+
     @unittest.skipUnless(sys.platform == "linux", "Windows has no descriptors")
-    def test_another_file_with_the_same_descriptor_is_not_mapped(self):
+    def test_another_size_or_another_file_with_the_same_descriptor_is_not_mapped(self):
         address, file = shared_memory.create(100)
-        file.close()
+        with file, self.assertRaises(OSError):
+            shared_memory.attach({**address, "size": 101})
         with shared_memory.create(100)[1], self.assertRaises(OSError):
             shared_memory.attach(address)
 

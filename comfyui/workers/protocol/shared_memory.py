@@ -47,10 +47,15 @@ def create(size: int) -> tuple[Address, IO[bytes]]:
 
 
 def attach(address: Address) -> mmap.mmap:
-    """Maps another process's memory until the last reference to the result is gone. Raises OSError."""
+    """Maps another process's memory until the last reference to the result is gone. Raises OSError.
+
+    On Linux the mapping is copy-on-write, so that the writes of a pack's forked process do not reach ComfyUI.
+    """
     if sys.platform == "win32":
         return mmap.mmap(-1, address["size"], tagname=address["name"])
     if address["name"] not in os.readlink(address["link"]):  # Another process may have that id by now.
         raise OSError("the shared memory has been closed")
-    with open(address["link"], "r+b") as file:
-        return mmap.mmap(file.fileno(), address["size"])
+    with open(address["link"], "rb") as file:
+        if os.fstat(file.fileno()).st_size != address["size"]:
+            raise OSError("the shared memory has another size than its address")
+        return mmap.mmap(file.fileno(), address["size"], access=mmap.ACCESS_COPY)
