@@ -100,6 +100,7 @@ def is_mixed(x: torch.Tensor, whole: torch.Tensor, part: torch.Tensor, other: to
     """Returns whether the error of a part lies along the difference to other, the whole step's other condition.
 
     Guidance amplifies that difference, which can be smaller than the limit of agree. Rounding has no such direction.
+    Mixing of less than 4/3 of the rounding is not found.
     """
     error, change, difference = ((each - whole).float().flatten(1) for each in (part, x, other))
     error_norm = error.norm(dim=1)

@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("distorch")
 
+MAX_LOADING_SECONDS = 45.0  # A longer time without a step is probably other work, such as a preprocessor's.
+
 
 class Poller:
     def __init__(self, dispatcher: Dispatcher) -> None:
@@ -82,8 +84,7 @@ class Poller:
             self._has_read_times = True
             dispatcher.post(events.TimesRead(stored_times.read(), graph.digest(baselines.describe_setup())))
             dispatcher.post(events.OriginsRead(stored_origins.read()))
-        is_loading = dispatcher.query(lambda state: state.running is not None and state.running.loads_own_files)
-        dispatcher.effects.children.reports.set_loading(is_loading)
+        dispatcher.effects.children.reports.set_loading(dispatcher.query(_is_loading))
         dispatcher.read_settings()
         self.read_queue()
         household = self._read_cluster()
@@ -145,6 +146,11 @@ class Poller:
             has_cache=settings.has_cache(),
             starting_guests=dispatcher.effects.guests.count_start_messages(),
         )
+
+
+def _is_loading(state: State) -> bool:
+    running = state.running
+    return running is not None and running.loads_own_files and state.now - running.pace.start < MAX_LOADING_SECONDS
 
 
 def _list_users_entries(entries: Iterable[Any]) -> list[Any]:

@@ -52,7 +52,7 @@ class Reports(Reporting):
         self.assertEqual(self.reports.report(), child_reports.WORKING_SECONDS)
         self.reports.set_loading(False)
         self.assertIsNone(self.reports.report())
-        self.assertEqual([call.args[2] for call in self.send.call_args_list], [{"children": [], "loading": True}])
+        self.assertEqual([call.args[2] for call in self.send.call_args_list], [{"loading": True}])
 
     def test_an_uninformed_agents_mark_is_ignored_until_it_expires(self):
         self.send.side_effect = ClusterError("den is too old", "old_agent")

@@ -57,9 +57,10 @@ class Planning(unittest.TestCase):
         set_loading = self.enterContext(mock.patch.object(dispatcher.effects.children.reports, "set_loading"))
         self.enterContext(mock.patch.object(dispatcher, "post", return_value=[]))
         dispatcher.poller.plan()
-        dispatcher._scheduler.state.running = mock.Mock(loads_own_files=True)
-        dispatcher.poller.plan()
-        self.assertEqual(set_loading.call_args_list, [mock.call(False), mock.call(True)])
+        for start in (-1.0, -600.0):
+            dispatcher._scheduler.state.running = mock.Mock(loads_own_files=True, pace=mock.Mock(start=start))
+            dispatcher.poller.plan()
+        self.assertEqual([call.args[0] for call in set_loading.call_args_list], [False, True, False])
 
     def test_tab_names_the_gpus_before_the_first_prompt(self):
         answer = {"nodes": [{"name": "attic", "devices": [{"name": "cuda:0", "kind": "cuda"}]}]}
