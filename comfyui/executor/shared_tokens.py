@@ -24,7 +24,7 @@ from ..comfy_internals.host import speed
 from ..gain import wording
 from ..scheduler.queued import Queued
 from ..scheduler.reasons import Reason
-from ..shared_forward import block_check, blocks, exchange, state, steps
+from ..shared_forward import block_check, blocks, exchange, patches, state, steps
 from ..shared_forward.block_check import BlockCheck, TooSlow
 from ..shared_forward.exchange import Exchange, MemberLost
 from ..shared_forward.member import Member
@@ -37,7 +37,7 @@ log = logging.getLogger("distorch")
 JUDGED_STEPS = 2  # The division ends if so many consecutive steps are no faster than whole ones.
 MAX_ERROR_CHARACTERS = 200
 # Such a patch may depend on a query's position, and often begins only after the first step, which alone is checked.
-UNKNOWN_ATTENTION = "a node has replaced its attention with an unknown kernel, which may be sparse. Bypass that node"
+UNKNOWN_ATTENTION = "{source} has replaced its attention with an unknown kernel, which may be sparse. Bypass that node"
 FURTHER_INPUTS = frozenset({"control", "area"})  # These fields of a condition change the arguments of the blocks.
 
 
@@ -89,7 +89,7 @@ class SharedTokens(SharedSampling):
         cause = blocks.find_obstacle(guider.model_patcher.model.diffusion_model, options)
         override = options.get(speed.OVERRIDE)
         if not cause and override and not speed.override_name(override):
-            cause = UNKNOWN_ATTENTION
+            cause = UNKNOWN_ATTENTION.format(source=patches.describe({(speed.OVERRIDE,): override}))
         cause = cause or self._dispatcher.checks.explain_wrong_division(self._item)
         return Reason.TOKENS_REFUSED(cause=cause) if cause else ""
 

@@ -59,7 +59,7 @@ def activating(group: Group) -> Iterator[None]:
 
 def require_group() -> Group:
     if (group := active()) is None:
-        raise Refused("the model keeps a part of a forward for later ones; choose the route This GPU for it")
+        raise Refused('the model keeps a part of a forward for later ones; choose "This GPU only" for it')
     return group
 
 

@@ -302,7 +302,8 @@ class Tokens(unittest.TestCase):
             return kernel(*args)
 
         self.assertEqual(self.find_obstacle({speed.OVERRIDE: make_sage_override()}), "")
-        self.assertIn("may be sparse", self.find_obstacle({speed.OVERRIDE: sparse_after_the_first_step}))
+        obstacle = self.find_obstacle({speed.OVERRIDE: sparse_after_the_first_step})
+        self.assertRegex(obstacle, r"a patch from .*test_step_division.py .* may be sparse")
 
     def test_a_controlnet_a_kernel_and_a_size_need_another_block_check_but_a_text_does_not(self):
         def describe(condition, side=8, **options):
