@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Iterable
 
 from ..prompts.plan import Mode, Plan
 from . import events
@@ -81,6 +82,17 @@ def free(state: State, event: events.FreeRequested) -> None:
         reuse.forget_all(state)
         state.pool.unload()
         state.routing.loaded = {}
+        if event.flags.get("free_memory") and state.held:  # CacheEmptied follows only when the next prompt begins.
+            _keep_held(state, ())
+            state.outbox.tick_soon()  # The driver then frees its encoded copies.
+
+
+def _keep_held(state: State, digests: Iterable[str]) -> None:
+    """Drops the held outputs of all other nodes, except the inputs of the reference, which a check may repeat."""
+    needed = set(digests)
+    if (reference := state.proofs.reference) is not None:
+        needed.update(reference.item.plan.digests[node] for node in reference.item.plan.input_sockets)
+    state.held = {digest: outputs for digest, outputs in state.held.items() if digest in needed}
 
 
 def read_queue(state: State, event: events.QueueRead) -> None:
@@ -122,9 +134,7 @@ def read_queue(state: State, event: events.QueueRead) -> None:
         suspended = [running.item for running in state.suspended.values()]
         needed = {digest for item in latest + suspended + planned + guesses for digest in item.plan.digests.values()}
         needed.update(state.latest.plan.sampler_digests if state.latest else ())  # A next prompt may add an upscaler.
-        if (reference := state.proofs.reference) is not None:  # A check may repeat it.
-            needed.update(reference.item.plan.digests[node] for node in reference.item.plan.input_sockets)
-        state.held = {digest: outputs for digest, outputs in state.held.items() if digest in needed}
+        _keep_held(state, needed)
     reuse.offer(state, [*state.window, *filter(None, [state.preview])])
     if not state.window and not state.running:
         state.notes.end_queue()
