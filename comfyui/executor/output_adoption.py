@@ -85,6 +85,12 @@ class OutputAdoption(JobReader):
                 await self._stateful.pop(0).run_once()
         return await call(instance, inputs)
 
+    def release_values(self) -> None:
+        """Drops the inputs and outputs of the adopted nodes, so that an eviction from ComfyUI's cache frees them."""
+        self._samplers.clear()
+        self._stateful.clear()
+        self._unreceived.clear()
+
     def _note_lost(self, node: str) -> Any:
         """Returns None, or raises Miss. ComfyUI can repeat an encoding that an earlier job has sent."""
         if node in self._plan.sampled:

@@ -121,6 +121,7 @@ class Turn(progress.ProgressHandler):
         self.way.finish(self._computed, self._find_local)
 
     def end(self) -> None:
+        self.way.end()
         self._record_outputs()
         if self.running.times.has_sampled_only_in_comfyui:  # The tab would show an older image as the last one.
             endpoint_state.cluster.last_image = None

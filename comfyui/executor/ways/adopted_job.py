@@ -68,6 +68,9 @@ class AdoptedJob(Way):
     async def run_node(self, node: str, call: Call, instance: Any, inputs: Inputs) -> Any:
         return await self._adoption.run(node, call, instance, inputs)
 
+    def end(self) -> None:
+        self._adoption.release_values()
+
     def describe_sampling(self, sampler: str) -> events.SamplingEnded:
         if sampler not in self._placement.on_cluster:
             return events.SamplingEnded(sampler, HERE, Engine.COMFYUI)

@@ -71,6 +71,10 @@ class Way(abc.ABC):
         """Is called after the prompt's success. computed has the nodes that have run at their turn."""
         return
 
+    def end(self) -> None:
+        """Drops its references to values of nodes. A finished turn stays in memory until a full garbage collection."""
+        return
+
     def explain_unused_file(self, file: MissingFile) -> str:
         """Returns a clause on why ComfyUI must load a file that a guest could, or ""."""
         if not self._plan.needs_guest:

@@ -4,6 +4,7 @@
 """What ComfyUI does with the results that another GPU or an earlier prompt has computed."""
 
 import unittest
+import weakref
 from unittest import mock
 
 import torch
@@ -12,6 +13,9 @@ from scripted import make_gpu
 
 from comfyui.executor import local
 from comfyui.executor.early_inputs import EarlyInputs
+from comfyui.executor.output_adoption import OutputAdoption
+from comfyui.executor.running import RunningPrompt
+from comfyui.executor.turn import Turn
 from comfyui.executor.ways.adopted_job import AdoptedJob
 from comfyui.scheduler import events, queue_events
 from comfyui.scheduler.actions import Placement
@@ -47,6 +51,37 @@ class ForeignResults(unittest.TestCase):
         self.state.held = held
         queue_events.free(self.state, events.FreeRequested({"free_memory": True}))
         self.assertEqual((self.state.earlier_results, self.state.held), ([], {}))
+
+    def test_only_free_memory_drops_the_outputs_that_are_shared_with_comfyuis_cache(self):
+        held = self.state.held = {"digest": Held([["latent"]], None)}
+        queue_events.free(self.state, events.FreeRequested({"unload_models": True}))
+        self.assertEqual(self.state.held, held)
+        queue_events.free(self.state, events.FreeRequested({"free_memory": True}))
+        self.assertEqual(self.state.held, {})
+
+    def test_a_finished_turn_holds_no_values_of_an_adopted_node(self):
+        nodes = frozenset({"sampler"})
+        job = mock.Mock(plan=self.item.plan, item=self.item, cut=mock.Mock(prompt=nodes, sent=()))
+        running = RunningPrompt(self.item, mock.Mock(has_sampled_only_in_comfyui=False))
+        turn = Turn(self.dispatcher, mock.Mock(), None, None, running, mock.Mock(get_local=lambda node: None))
+        placement = Placement("attic", (), nodes, keeps_loaders=True)
+        data = mock.Mock(adoptable=nodes, job=job)
+        turn.way = AdoptedJob(self.dispatcher, running, mock.Mock(), mock.Mock(), placement, data)
+        turn.way.substitution = None
+        tensors = weakref.WeakValueDictionary()
+
+        def make_values(name):
+            return [tensors.setdefault(name, torch.zeros(1))]
+
+        def find(*_):
+            result = {"is_repeated": False, "shown": None, "leaves_state": True, "generators_after": {}}
+            return [], {**result, "variables": {}, "outputs": [make_values("output")]}
+
+        with mock.patch.multiple(OutputAdoption, _find=find, _report_sampling=mock.DEFAULT):
+            local.run_now(turn.way.run_node("sampler", print, None, {"image": make_values("input")}))
+        self.assertEqual(set(tensors), {"input", "output"})
+        turn.end()
+        self.assertEqual(set(tensors), set())
 
     def test_only_a_child_on_an_equal_gpu_gets_no_remark_about_rounding(self):
         placement = Placement("attic", (), frozenset({"sampler"}), keeps_loaders=True)
