@@ -78,6 +78,7 @@ async def prompt_worker_loop(q, executor):
         if not q.currently_running and (flags := q.get_flags()):
             if flags.get("free_memory"):
                 executor.reset()
+                gc.collect()
         elif q.currently_running or not q.queue:
             await changed.wait()
 

@@ -250,13 +250,17 @@ class DirectQueue(SharedRig):
         self.assertIn("another result of WatchingSampler.IS_CHANGED", self.rig.read_status()["note"])
 
     @unittest.skipUnless(sys.platform == "linux", "it reads ComfyUI's mappings in /proc")
-    def test_a_large_output_arrives_in_shared_memory(self):
+    def test_a_large_output_stays_in_shared_memory_until_comfyui_drops_it(self):
+        def count_mappings():
+            return pathlib.Path(f"/proc/{self.comfyui.process.popen.pid}/maps").read_text().count("distorch-result-")
+
         prompt = make_prompt(sampler=make_sampler("RepeatingSampler", copies=10_000))  # 39 MiB
         result = self.run_chosen(prompt)
         self.assert_from_second_gpu(result)
-        mappings = pathlib.Path(f"/proc/{self.comfyui.process.popen.pid}/maps").read_text()
-        self.assertEqual(mappings.count("distorch-result-"), 1)
+        self.assertEqual(count_mappings(), 1)
         self.assert_like_fresh(prompt, result)
+        self.comfyui.request("/free", {"free_memory": True})
+        self.comfyui.wait_until("the memory is unmapped", lambda: not count_mappings())
 
     def test_a_node_whose_output_exceeds_4_gib_stays_and_is_named(self):
         large = make_sampler("RepeatingSampler", latent_image=["sampler", 0], copies=1 << 21)

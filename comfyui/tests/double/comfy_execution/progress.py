@@ -46,11 +46,17 @@ def activate_progress_state(prompt_id):
 
 
 def clear_progress_state(prompt_id):
-    del _registries[prompt_id]
+    global global_progress_registry
+    if _registries.pop(prompt_id) is global_progress_registry:
+        global_progress_registry = None
 
 
 def get_progress_state():
-    return _registries.get(current_prompt_id.get(), global_progress_registry)
+    global global_progress_registry
+    registry = _registries.get(current_prompt_id.get(), global_progress_registry)
+    if registry is None:
+        registry = global_progress_registry = ProgressRegistry("", None)
+    return registry
 
 
 def add_progress_handler(handler):
