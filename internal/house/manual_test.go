@@ -58,7 +58,7 @@ func measuredTimes(t *testing.T, page string) map[string]bool {
 	t.Helper()
 	seen, times := map[string]bool{}, map[string]bool{}
 	command := ""
-	page, _, _ = strings.Cut(page, "\n## Missed targets\n") // That section repeats rows.
+	page, _, _ = strings.Cut(page, "\n## Worst cases\n") // The sections from there on repeat rows.
 	for line := range strings.SplitSeq(page, "\n") {
 		source, row := sourceRow.FindStringSubmatch(line), figureRow.FindStringSubmatch(line)
 		switch {
