@@ -9,7 +9,7 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from ..lru import LRU
@@ -100,6 +100,9 @@ class Checker:
     def note_division(self, item: Queued) -> None:
         self._divisions.note_division(item.id, _name_samplings(item), _identify_division(item))
 
+    def note_results(self, item: Queued, outputs: Mapping[str, Any], is_restarting: bool = False) -> None:
+        self._divisions.store_results(item.id, outputs, is_restarting)
+
     def take_wrong_dividers(self) -> set[str]:
         return self._divisions.take_finders()
 
@@ -125,9 +128,8 @@ class Checker:
     def list_unchecked(
         self, household: Household, with_workers: Collection[str], reference: Reference | None
     ) -> frozenset[str]:
-        """A GPU that has left gets new attempts. Each tick calls it, so it also stores the names of divided results."""
+        """A GPU that has left gets new attempts."""
         self._household = household
-        self._divisions.store_results()
         checked = [gpu for gpu in household.usable if gpu.name in with_workers]
         self._with_workers = frozenset(gpu.identity for gpu in checked)
         usable = {gpu.identity for gpu in household.usable}

@@ -63,7 +63,7 @@ class BuiltInChecks:
         if not sources:
             return []
         since = self._pass_times.get(gpu.name, 0.0) if sources == {"built-in"} else 0.0
-        names = list_images(read_history(), gpu.name, since)
+        names = list_images(_read_history(), gpu.name, since)
         return [f"Look at its results since its last pass: {join_images(names)}."] if names else []
 
 
@@ -76,7 +76,7 @@ def _find_outcome(gpu: GPU) -> Outcome | None:
     return next((each for each in open_store().list_outcomes(gpu.identity) if each.source == "built-in"), None)
 
 
-def read_history() -> list[Mapping[str, Any]]:
+def _read_history() -> list[Mapping[str, Any]]:
     queue = getattr(running_prompt.find_server(), "prompt_queue", None)
     if queue is None:
         return []

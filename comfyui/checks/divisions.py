@@ -14,7 +14,7 @@ import functools
 import logging
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from ..comfy_internals.host.json_file import JsonFile
@@ -67,15 +67,12 @@ class Divisions:
             if found := set(filter(None, map(self._by_sampling.use, samplings))):
                 self._running[prompt_id] = found | self._running.get(prompt_id, set())
 
-    def store_results(self) -> None:
-        """Stores the names of the files of the noted prompts that have ended."""
-        history = built_in.read_history() if self._running else []
+    def store_results(self, prompt_id: str, outputs: Mapping[str, Any], is_restarting: bool) -> None:
+        """Stores the names of a noted prompt's files. A prompt that restarts stays noted for its second run."""
         with self._lock:
-            ended = [entry for entry in history if entry["prompt"][1] in self._running]
-            for entry in ended:
-                for division in self._running.pop(entry["prompt"][1], ()):
-                    self._results.update({(division, name): None for name in built_in.list_files([entry])})
-            if ended:
+            divisions = self._running.get(prompt_id) if is_restarting else self._running.pop(prompt_id, None)
+            if divisions and (names := built_in.list_files([{"outputs": outputs}])):
+                self._results.update({(division, name): None for division in divisions for name in names})
                 FILE.write({"results": list(self._results)})
 
     def record_failure(self, gpu: GPU, model: str, division: str, error: float | None) -> None:
@@ -103,7 +100,6 @@ class Divisions:
     def _list_results(self, gpu: GPU) -> list[str]:
         if not (failed := {each.revision for each in _list_failures(gpu)}):
             return []
-        self.store_results()
         with self._lock:
             return list(dict.fromkeys(name for division, name in self._results if division in failed))
 

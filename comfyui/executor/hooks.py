@@ -379,9 +379,10 @@ class Hooks:
         call = followed.call
         first_run = running.first_run
         cache = call.executor.caches.outputs
+        outputs = call.history.get("outputs", {})
         if call.is_restarting:
             self._stopped = running
-            first_run.end(cache, call.history.get("outputs", {}), call.pending)
+            first_run.end(cache, outputs, call.pending)
         else:
             self._end(running, call)
         rekeyed = first_run.list_rekeyed(cache)
@@ -390,3 +391,4 @@ class Hooks:
         if rekeyed:  # Later prompts would get the other route's rounding.
             self._sources.discard(first_run.keys.values(), OtherRoute())  # These keys are valid for the first route.
             self._evict(call.executor, [OtherRoute()])
+        self.dispatcher.checks.note_results(running.item, outputs, call.is_restarting)

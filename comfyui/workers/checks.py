@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Sequence
+from collections.abc import Collection, Container, Mapping, Sequence
 from typing import Any, Protocol
 
 from ..scheduler.gpus import GPU, Household
@@ -46,6 +46,9 @@ class Checks(Protocol):
 
     def note_division(self, item: Queued) -> None:
         """Is called at a sampler's first divided step, so that a failed check can name that prompt's images."""
+
+    def note_results(self, item: Queued, outputs: Mapping[str, Any], is_restarting: bool = False) -> None:
+        """Is called when a run of a prompt has ended, with that run's outputs for ComfyUI's history."""
 
     def take_wrong_dividers(self) -> set[str]:
         """Returns a member of each team whose division has been found wrong since the previous call."""

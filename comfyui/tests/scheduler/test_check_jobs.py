@@ -380,31 +380,44 @@ class Divisions(WithChecker):
 
     def test_a_failure_names_only_the_divided_images_of_its_workflow(self):
         prompts = {"first": add_lora(1.0), "whole": add_lora(0.7), "later": add_lora(0.5), "other": {}}
-        history = []
         for name, patches in prompts.items():
             item = dataclasses.replace(self.make_item(self.prompt(0, **patches)), id=name)
-            history.append({"prompt": (0, name), "outputs": {"save": {"images": [{"filename": f"{name}.png"}]}}})
             if name != "whole":
                 self.checker.note_division(item)
-        self.enterContext(mock.patch.object(built_in, "read_history", return_value=history))
+        self.end_prompts(*prompts)
         self.find_wrong()
         self.assertEqual(self.describe()["lines"][-1], "These divided results may be wrong: first.png, later.png.")
 
     def end_prompts(self, *names):
-        """Lets ComfyUI's history have only these prompts, each with one image."""
-        outputs = ({"save": {"images": [{"filename": f"{name}.png"}]}} for name in names)
-        history = [{"prompt": (0, name), "outputs": each} for name, each in zip(names, outputs)]
-        self.enterContext(mock.patch.object(built_in, "read_history", return_value=history))
-        self.tick()
+        for name in names:
+            self.end_run(name, f"{name}.png")
+
+    def end_run(self, name, file, is_restarting=False):
+        self.checker.note_results(self.make_named_item(name), {"save": {"images": [{"filename": file}]}}, is_restarting)
 
     def make_named_item(self, name, **nodes):
         return dataclasses.replace(self.make_item(self.prompt(0, **add_lora(1.0), **nodes)), id=name)
+
+    def test_no_tick_reads_comfyuis_history_and_the_names_are_written_once(self):
+        self.checker.note_division(self.make_named_item("first"))
+        server = self.enterContext(mock.patch.object(built_in, "running_prompt")).find_server
+        write = self.enterContext(mock.patch.object(divisions, "FILE", read=lambda _: None)).write
+        self.checker.list_unchecked(self.household, (), None)
+        server.assert_not_called()
+        self.end_prompts("first", "first", "whole")
+        write.assert_called_once()
+
+    def test_a_failure_names_the_images_of_both_runs_of_a_restarted_prompt(self):
+        self.checker.note_division(self.make_named_item("first"))
+        self.end_run("first", "early.png", is_restarting=True)
+        self.end_run("first", "late.png")
+        self.find_wrong()
+        self.assertEqual(self.describe()["lines"][-1], "These divided results may be wrong: early.png, late.png.")
 
     def test_a_failure_names_the_images_from_before_a_restart(self):
         self.checker.note_division(self.make_named_item("earlier"))
         self.end_prompts("earlier")
         self.checker._divisions = divisions.Divisions()
-        self.end_prompts()
         self.find_wrong()
         self.assertEqual(self.describe()["lines"][-1], "These divided results may be wrong: earlier.png.")
 
