@@ -43,7 +43,9 @@ READ_BYTES = 1 << 26  # of one read: some versions of the ssl module refuse buff
 LOOK_SECONDS = 10.0  # between searches of the local network for a cluster whose addresses do not answer
 ADDRESS_LIMIT = 16  # of one cluster's coordinators
 FOUND_LIMIT = 3  # unverified addresses from the local network
-MIN_NODE_PROTOCOL = 3  # of the coordinator. All builds of one release print the same version, so that cannot decide.
+# The coordinator must have at least this protocol number. A test ties it to Go's protocol.Version. The release number
+# cannot decide, because all builds of one release print the same one.
+MIN_NODE_PROTOCOL = 5
 LOOPBACK = "127.0.0.1"
 IDLE_LIMIT = 16  # connections kept open
 BLOB_SECONDS, SLOWEST_LINK = 60.0, 250e3  # the longest that a blob may take: seconds and bytes, bytes a second

@@ -52,7 +52,14 @@ class Reports(Reporting):
         self.assertEqual(self.reports.report(), child_reports.WORKING_SECONDS)
         self.reports.set_loading(False)
         self.assertIsNone(self.reports.report())
-        self.assertEqual([call.args[2] for call in self.send.call_args_list], [{"loading": True}])
+        self.assertEqual([call.args[2] for call in self.send.call_args_list], [{"children": [], "loading": True}])
+
+    def test_a_load_and_the_children_are_one_request(self):
+        self.children = {"a": False}
+        self.reports.set_loading(True)
+        self.assertEqual(self.reports.report(), child_reports.WORKING_SECONDS)
+        expected = {"children": [{"gpu_uuid": "a", "working": False}], "loading": True}
+        self.assertEqual([call.args[2] for call in self.send.call_args_list], [expected])
 
     def test_an_uninformed_agents_mark_is_ignored_until_it_expires(self):
         self.send.side_effect = ClusterError("den is too old", "old_agent")
@@ -92,6 +99,7 @@ class RealAgent(Reporting):
         node = client.get("/v1/nodes")["nodes"][0]
         client.send("PUT", "/v1/client/machine", {"nodes": [node["name"]]})
         self.children = {node["devices"][0]["uuid"]: True}
+        self.reports.set_loading(True)
         self.reports.report()
         self.assertEqual(self.reports.list_unconfirmed(), set(), json.dumps(node))
         self.children = {"unknown": True}

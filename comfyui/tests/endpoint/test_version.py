@@ -3,9 +3,13 @@
 
 """The pack compares the coordinator's protocol number with its own before the first request."""
 
+import pathlib
+import re
+
 import server
 from case import Connected
 
+from comfyui.cluster.client import MIN_NODE_PROTOCOL
 from comfyui.errors import OtherVersion, Unreachable
 
 ABOUT = ("GET", "/v1")
@@ -18,6 +22,16 @@ class Coordinator(Connected):
         self.addCleanup(old.close)
         old.about = {}  # as up to 1a1024b5d
         return old
+
+    def test_the_minimum_is_the_protocol_of_this_commits_program(self):
+        source = (pathlib.Path(__file__).parents[3] / "internal/base/protocol/protocol.go").read_text(encoding="utf-8")
+        self.assertEqual(re.findall(r"(?m)^const Version = (\d+)$", source), [str(MIN_NODE_PROTOCOL)])
+
+    def test_one_with_the_previous_protocol_is_refused(self):
+        old = self.start_old_server()
+        old.about = {"node_protocol": self.server.about["node_protocol"] - 1}
+        self.connect(old.line())
+        self.assertRaises(OtherVersion, self.cluster.client().get, "/v1/nodes")
 
     def test_an_old_one_gets_no_request_until_its_upgrade(self):
         old = self.start_old_server()

@@ -60,36 +60,26 @@ class ChildReports:
 
     def report(self) -> float | None:
         """Returns the seconds until the next report, or None if there is nothing to report."""
-        is_loading = self._is_loading
-        seconds = self._report_children()
-        if is_loading:
-            _send({"loading": True})
-        return WORKING_SECONDS if is_loading else seconds
-
-    def _report_children(self) -> float | None:
         children = {**dict.fromkeys(self._working, False), **self._read_children()}  # A killed child's job has ended.
-        if not children:
+        is_loading = self._is_loading
+        if not children and not is_loading:
             return None
         self._working = [uuid for uuid, has_job in children.items() if has_job]
         start = self._clock()
         before = self._unconfirmed
         self._unconfirmed = {**before, **dict.fromkeys(self._working, start)}
         listed = [{"gpu_uuid": uuid, "working": has_job} for uuid, has_job in children.items()]
-        if _send({"children": listed}) and self._clock() - start < LATE_SECONDS:
-            self._unconfirmed = before
-        return WORKING_SECONDS if self._working else IDLE_SECONDS
+        body = {"children": listed, "loading": is_loading}
+        try:
+            endpoint_state.cluster.client().send("PUT", "/v1/client/children", body, TIMEOUT_SECONDS)
+        except Exception as error:  # The thread must outlast an unusable connection.
+            log.debug("distorch: the agent of this PC has not accepted a report: %s", error)
+        else:
+            if self._clock() - start < LATE_SECONDS:
+                self._unconfirmed = before
+        return WORKING_SECONDS if self._working or is_loading else IDLE_SECONDS
 
     def _report_forever(self) -> None:
         while True:
             self._wake.clear()
             self._wake.wait(self.report())
-
-
-def _send(body: dict[str, object]) -> bool:
-    """Returns whether the report was accepted."""
-    try:
-        endpoint_state.cluster.client().send("PUT", "/v1/client/children", body, TIMEOUT_SECONDS)
-    except Exception as error:  # The thread must outlast an unusable connection.
-        log.debug("distorch: the agent of this PC has not accepted a report: %s", error)
-        return False
-    return True
