@@ -14,6 +14,7 @@ from ..placement import filters, pins, routes, situations
 from ..placement.routes import Cause, Engine, Route, Timing
 from ..queued import Queued
 from ..reasons import Reason
+from ..retries import backoffs
 from ..state import State
 from ..timing import route_times
 from ..timing.estimates import TOGETHER
@@ -135,6 +136,8 @@ def list_notices(state: State) -> list[str]:
     notices = []
     if route_times.has_run_out_of_memory(state, plan):
         notices.append("This GPU has run out of memory with the latest size, so that size starts on another GPU.")
+    if state.backoffs.explain(backoffs.identify_tokens(plan)) == Reason.TOKENS_TOO_SLOW():
+        notices.append("A division by tokens was not faster with the latest size, so it is suspended for that size.")
     return notices
 
 

@@ -425,6 +425,7 @@ class Tokens(SharedRig):
         self.share(min_speedup=1000)
         latent = node("EmptySD3LatentImage", width=272, height=256, batch_size=1)  # No block check has passed for it.
         self.assert_stays(make_large_prompt(latent=latent), "a divided block was not faster")
+        self.assertIn("was not faster", "".join(self.rig.read_status()["returned"]), "the tab offers a retry with this")
 
     def test_a_packs_patch_leaves_comfyuis_own_result(self):
         self.addCleanup(self.comfyui.request, "/free", {"free_memory": True})

@@ -6,6 +6,7 @@
 import dataclasses
 import math
 import unittest
+from unittest import mock
 
 from prompts import sampler
 from scripted import NO_RAM, Script, make_gpu
@@ -238,6 +239,22 @@ class Tokens(unittest.TestCase):
         shown = self.announce(model)
         self.assertEqual(shown["gpus"], ["this GPU"])
         self.assertIn("it has a cache", shown["reason"])
+
+    def test_a_refusal_offers_no_retry(self):
+        self.start(1, 1)
+        self.run_image(FLUX._replace(refusal="it has a cache"))
+        self.assertEqual(self.world.read_tab()["returned"], [])
+
+    def test_the_tab_offers_a_retry_after_a_slow_division(self):
+        self.start(1, 1)
+        with mock.patch("simulation.executor.Reason", TOKENS_REFUSED=lambda cause: Reason.TOKENS_TOO_SLOW()):
+            self.run_image(FLUX._replace(refusal="the block check"))
+        self.assertIsNone(self.run_image(FLUX))
+        (notice,) = self.world.read_tab()["returned"]  # The tab shows its button with each of these.
+        self.assertIn("was not faster", notice)
+        self.world.post(events.RetryRequested())
+        self.assertEqual(self.world.read_tab()["returned"], [])
+        self.assertIsNotNone(self.run_image(FLUX))
 
     def test_a_picked_image_waits_for_its_team_and_keeps_its_shares(self):
         model = FLUX._replace(load_seconds=60.0)
