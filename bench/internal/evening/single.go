@@ -128,7 +128,7 @@ func (s singleScene) report(r *harness.Report, gpus string, i int, alone singleB
 	} else if i < len(s.minGains)-1 {
 		prompt = "the second prompt"
 	}
-	details := fmt.Sprintf("%d of %d forwards divided", result.divided, result.forwards)
+	details := fmt.Sprintf("%d of %d forwards divided by tokens", result.divided, result.forwards)
 	if result.divided > 0 {
 		details += fmt.Sprintf(", each with %.2f s of CPU time", result.dividedCPUSeconds/float64(result.divided))
 	}

@@ -45,7 +45,7 @@ func TestSingleFigures(t *testing.T) {
 	for _, want := range []string{
 		"WAN on two GPUs, the first prompt: gain | 2.000 | ≥ 1.6 | alone 20.00 s, distorch 10.00 s",
 		"WAN on two GPUs, the second prompt: gain | 1.700 | ≥ 1.6 | alone 17.00 s",
-		"a warm prompt: gain | 1.700 | ≥ 1.75 (missed) | alone 17.00 s, distorch 10.00 s; 2 of 3 forwards divided, each with 1.00 s of CPU time",
+		"a warm prompt: gain | 1.700 | ≥ 1.75 (missed) | alone 17.00 s, distorch 10.00 s; 2 of 3 forwards divided by tokens, each with 1.00 s of CPU time",
 	} {
 		if !strings.Contains(rows, want) {
 			t.Errorf("no row has %q:\n%s", want, rows)
