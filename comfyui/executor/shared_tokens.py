@@ -121,11 +121,12 @@ class SharedTokens(SharedSampling):
         if self._groups:
             waits = self._list_waits()[1:]
             self._links[waits.index(max(waits))].confirm_wait(self._expect_saving(), min(self._delays))
-        if not all(link.join() for link in self._links):
-            return None
-        start = time.perf_counter()
         with self._explaining():
-            tasks = [self._prepare_task(step, members, part) for members, part in self._assign_rows(step)]
+            assigned = self._assign_rows(step)
+            if not self._form_groups([members for members, _ in assigned if members not in self._groups]):
+                return None
+            start = time.perf_counter()
+            tasks = [self._prepare_task(step, members, part) for members, part in assigned]
             self._compute_together(step, tasks)
             self._forecast_whole_step(tasks)
             outputs = join_parts(step, [task.part for task in tasks], [task.outputs for task in tasks])
@@ -172,26 +173,30 @@ class SharedTokens(SharedSampling):
         """Returns each child among some members, with its rank among them."""
         return [(rank, self._links[member - 1]) for rank, member in enumerate(members) if member]
 
-    def _invite(self, members: Sequence[int]) -> None:
+    def _form_groups(self, groups: Sequence[Sequence[int]]) -> bool:
+        """Returns False if a child is not ready. The memory is allocated first, while the children still prepare."""
+        with contextlib.ExitStack() as stack:
+            addresses = [stack.enter_context(exchange.allocating(len(members))) for members in groups]
+            if not all(link.join() for link in self._links):
+                return False
+            for members, address in zip(groups, addresses):
+                self._invite(members, address)
+        return True
+
+    def _invite(self, members: Sequence[int], address: exchange.Address) -> None:
         patcher = self._guider.model_patcher
         shares = [self._team.list_shares()[member] for member in members]
-        address = exchange.make_address(len(shares))
-        try:
-            for rank, link in self._list_links(members):
-                link.send(steps.Invitation(address=address, rank=rank, shares=shares))
-            self._descriptions = self._descriptions or blocks.describe_blocks(patcher.model.diffusion_model)
-            for _, link in self._list_links(members):
-                link.receive(*self._weigh())
-            group = self._groups[members] = _Group(members, address["name"], exchange.Progress(address))
-            if members[0] == 0:
-                group.end = Exchange(address, 0, patcher.load_device, self._on_wait)
-                group.own = Member(patcher, group.end, shares)
-        finally:
-            exchange.unlink(address)
+        for rank, link in self._list_links(members):
+            link.send(steps.Invitation(address=address, rank=rank, shares=shares))
+        self._descriptions = self._descriptions or blocks.describe_blocks(patcher.model.diffusion_model)
+        for _, link in self._list_links(members):
+            link.receive(*self._weigh())
+        group = self._groups[members] = _Group(members, address["name"], exchange.Progress(address))
+        if members[0] == 0:
+            group.end = Exchange(address, 0, patcher.load_device, self._on_wait)
+            group.own = Member(patcher, group.end, shares)
 
     def _prepare_task(self, step: Step, members: Sequence[int], part: Part) -> _Task:
-        if members not in self._groups:
-            self._invite(members)
         task = _Task(self._groups[members], part, (self._describe_combination(part.narrow(step)), members))
         if state.checked_combinations.use(task.combination) is None:
             task.max_error = self._find_max_error(step, members)

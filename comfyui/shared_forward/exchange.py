@@ -80,26 +80,33 @@ class MemberLost(Exception):
         self.has_stopped = has_stopped
 
 
-def make_address(members: int) -> Address:
-    """Takes at most half of the free shared memory, of which a container may have only 64 MB. Raises OSError.
+@contextlib.contextmanager
+def allocating(members: int) -> Iterator[Address]:
+    """Members can open the address until the context ends. The memory lasts for as long as one of them has it open.
 
-    The caller must call unlink.
+    It takes at most half of the free shared memory, of which a container may have only 64 MB. Raises OSError.
     """
     address = Address(name=f"distorch-{secrets.token_hex(16)}", members=members, slot_bytes=MAX_SLOT_BYTES)
-    if sys.platform != "win32":
-        spare_bytes = shutil.disk_usage(FOLDER).free // (2 * SLOTS * members)
-        if spare_bytes < MIN_SLOT_BYTES:
-            raise OSError(f"{FOLDER} is full; free it, or give the container a larger --shm-size")
-        address["slot_bytes"] = min(MAX_SLOT_BYTES, spare_bytes - spare_bytes % MIN_SLOT_BYTES)
-        os.close(os.open(os.path.join(FOLDER, address["name"]), os.O_CREAT | os.O_EXCL, 0o600))
-    return address
-
-
-def unlink(address: Address) -> None:
-    """The memory lasts for as long as a member has it open."""
-    if sys.platform != "win32":
+    if sys.platform == "win32":
+        yield address
+        return
+    spare_bytes = shutil.disk_usage(FOLDER).free // (2 * SLOTS * members)
+    if spare_bytes < MIN_SLOT_BYTES:
+        raise OSError(f"{FOLDER} is full; free it, or give the container a larger --shm-size")
+    address["slot_bytes"] = min(MAX_SLOT_BYTES, spare_bytes - spare_bytes % MIN_SLOT_BYTES)
+    path = os.path.join(FOLDER, address["name"])
+    descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
+    try:
+        os.posix_fallocate(descriptor, 0, _count_bytes(address))  # A full folder would end a process at a later write.
+        yield address
+    finally:
+        os.close(descriptor)
         with contextlib.suppress(FileNotFoundError):
-            os.unlink(os.path.join(FOLDER, address["name"]))
+            os.unlink(path)
+
+
+def _count_bytes(address: Address) -> int:
+    return STATUS_BYTES + SLOTS * address["members"] * address["slot_bytes"]
 
 
 def _open_memory(name: str, size: int) -> mmap.mmap:
@@ -108,7 +115,6 @@ def _open_memory(name: str, size: int) -> mmap.mmap:
         return mmap.mmap(-1, size, tagname=name)
     descriptor = os.open(os.path.join(FOLDER, name), os.O_RDWR)
     try:
-        os.posix_fallocate(descriptor, 0, size)  # A full folder would otherwise end the process at a later write.
         return mmap.mmap(descriptor, size)
     finally:
         os.close(descriptor)
@@ -138,7 +144,7 @@ class Exchange:
     def __init__(self, address: Address, rank: int, device: torch.device, on_wait: OnWait) -> None:
         members = address["members"]
         self._slot_bytes = address["slot_bytes"]
-        memory = _open_memory(address["name"], STATUS_BYTES + SLOTS * members * self._slot_bytes)
+        memory = _open_memory(address["name"], _count_bytes(address))
         words = memoryview(memory)[:STATUS_BYTES].cast("Q")
         whole = torch.frombuffer(memory, dtype=torch.uint8)
         self.rank = rank

@@ -22,10 +22,8 @@ def give_up(rank, seconds):
 
 def run_members(count, work, slot_bytes=4096):
     """Calls work with each member's Exchange. Returns each one's result or exception."""
-    with mock.patch.object(exchange, "MAX_SLOT_BYTES", slot_bytes):
-        address = exchange.make_address(count)
-    ends = [exchange.Exchange(address, rank, CPU, give_up) for rank in range(count)]
-    exchange.unlink(address)
+    with mock.patch.object(exchange, "MAX_SLOT_BYTES", slot_bytes), exchange.allocating(count) as address:
+        ends = [exchange.Exchange(address, rank, CPU, give_up) for rank in range(count)]
 
     def run(end):
         with torch.inference_mode(), contextlib.closing(end):

@@ -6,6 +6,7 @@
 import contextlib
 import os
 import random
+import tempfile
 import time
 import types
 import unittest
@@ -113,10 +114,9 @@ class AllGather(unittest.TestCase):
         self.assertEqual(results, [[0, 1, 2, 3, 4]] * 3)
 
     def test_a_wait_for_a_frozen_member_can_be_ended(self):
-        address = exchange.make_address(2)
         on_wait = mock.Mock(side_effect=[None, TimeoutError])
-        end = exchange.Exchange(address, 0, CPU, on_wait)
-        exchange.unlink(address)
+        with exchange.allocating(2) as address:
+            end = exchange.Exchange(address, 0, CPU, on_wait)
         self.assertFalse(os.path.exists(os.path.join(exchange.FOLDER, address["name"])))
         with self.assertRaises(FileNotFoundError):  # A late child must leave no file behind.
             exchange.Exchange(address, 1, CPU, None)
@@ -125,8 +125,7 @@ class AllGather(unittest.TestCase):
         self.assertEqual([call.args[0] for call in on_wait.call_args_list], [1, 1])
 
     def test_a_waiting_member_leaves_its_core_to_the_others(self):
-        address = exchange.make_address(2)
-        self.addCleanup(exchange.unlink, address)
+        address = self.enterContext(exchange.allocating(2))
         end = exchange.Exchange(address, 0, CPU, mock.Mock(side_effect=TimeoutError))
         sleeps = []
         clock = types.SimpleNamespace(perf_counter=lambda: sum(sleeps) + 1e-6 * len(sleeps), sleep=sleeps.append)
@@ -137,14 +136,26 @@ class AllGather(unittest.TestCase):
 
     def test_a_container_with_little_shared_memory_gets_smaller_slots(self):
         def make(free_bytes):
-            with mock.patch("shutil.disk_usage", return_value=types.SimpleNamespace(free=free_bytes)):
-                address = exchange.make_address(4)
-            exchange.unlink(address)
-            return address["slot_bytes"]
+            usage = types.SimpleNamespace(free=free_bytes)
+            with mock.patch("shutil.disk_usage", return_value=usage), exchange.allocating(4) as address:
+                return address["slot_bytes"]
 
         self.assertEqual([make(64 << 30), make(64 << 20)], [8 << 20, 2 << 20])
         with self.assertRaisesRegex(OSError, "/dev/shm is full.*--shm-size"):
             make(1 << 20)
+
+    def test_the_memory_is_allocated_once_before_a_member_opens_it(self):
+        with exchange.allocating(2) as address, mock.patch("os.posix_fallocate") as allocate:
+            status = os.stat(os.path.join(exchange.FOLDER, address["name"]))
+            exchange.Exchange(address, 0, CPU, None)
+        self.assertGreater(512 * status.st_blocks, 2 * exchange.SLOTS * address["slot_bytes"])
+        allocate.assert_not_called()
+
+    def test_a_failed_allocation_leaves_no_file(self):
+        with tempfile.TemporaryDirectory() as folder, mock.patch.object(exchange, "FOLDER", folder):
+            with mock.patch("os.posix_fallocate", side_effect=OSError), self.assertRaises(OSError):
+                self.enterContext(exchange.allocating(2))
+            self.assertEqual(os.listdir(folder), [])
 
 
 class Streams(unittest.TestCase):
@@ -160,8 +171,7 @@ class Streams(unittest.TestCase):
         backend = types.SimpleNamespace(
             Stream=lambda _: calls.copies, current_stream=lambda _: calls.kernels, stream=contextlib.nullcontext
         )
-        address = exchange.make_address(2)
-        self.addCleanup(exchange.unlink, address)
+        address = self.enterContext(exchange.allocating(2))
         with (
             mock.patch.object(torch, "xpu", backend),
             mock.patch.object(bus.Bus, "_copy", lambda _, pairs: pairs and calls.copy()),

@@ -77,12 +77,11 @@ def compare(pack, case, folder):
     import torch
 
     case.write(folder)
-    with case.shrink(), torch.inference_mode():
+    with case.shrink(), torch.inference_mode(), pack.exchange.allocating(2) as address:
         plain = comfy.sd.load_diffusion_model(str(folder / "diffusion_models" / case.file))
         if obstacle := pack.blocks.find_obstacle(plain.model.diffusion_model, {}):
             return WHOLE, obstacle
         expected = harness.flatten(case.run(plain, lambda: None))
-        address = pack.exchange.make_address(2)
         if (pid := os.fork()) == 0:
             with contextlib.suppress(BaseException):
                 sample_divided(pack, case, plain, address, 1)
@@ -95,7 +94,6 @@ def compare(pack, case, folder):
             return WHOLE, str(error) if is_refusal else f"it fails with {type(error).__name__}: {error}"[:150]
         finally:
             os.waitpid(pid, 0)
-            pack.exchange.unlink(address)
     error = pack.block_check.measure_error(harness.flatten(latent), expected)
     if not error <= MAX_ERROR:
         return WRONG, f"it differs by {error:.1e}"
