@@ -13,6 +13,8 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+
+	"github.com/distorch/distorch/internal/base/plaintext"
 )
 
 // Arguments for nvidia-smi. smiFields are the columns of every query for the GPUs, and
@@ -226,7 +228,7 @@ func smiFault(out string, err error) (Fault, string) {
 	detail := ""
 	for line := range strings.Lines(out) {
 		if line = strings.TrimSpace(line); line != "" && line[0] != '[' { // HAMi's log lines start with a bracket.
-			detail = line[:min(len(line), maxValue)]
+			detail = plaintext.Truncate(line, maxValue, "")
 			break
 		}
 	}

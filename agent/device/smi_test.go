@@ -99,3 +99,9 @@ func FuzzSMI(f *testing.F) {
 		properties(string(b))
 	})
 }
+
+func TestLongProgramNameKeepsWholeCharacters(t *testing.T) {
+	if got, want := program(`C:\`+strings.Repeat("游", 50)), strings.Repeat("游", 42); got != want {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}

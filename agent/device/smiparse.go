@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/model/tensor"
 )
 
@@ -187,7 +188,7 @@ func program(name string) string {
 	if i := strings.LastIndexAny(name, `/\`); i >= 0 {
 		name = name[i+1:]
 	}
-	return name[:min(len(name), 128)]
+	return plaintext.Truncate(name, 128, "")
 }
 
 // parseSections parses an output that has a heading with each GPU's UUID. It returns an item for each

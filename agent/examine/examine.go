@@ -33,6 +33,7 @@ import (
 	"github.com/distorch/distorch/internal/base/diskspace"
 	"github.com/distorch/distorch/internal/base/nodename"
 	"github.com/distorch/distorch/internal/base/oserror"
+	"github.com/distorch/distorch/internal/base/plaintext"
 	"github.com/distorch/distorch/internal/base/sleeptimeout"
 	"github.com/distorch/distorch/internal/base/stopwatch"
 	"github.com/distorch/distorch/model/naming"
@@ -104,7 +105,7 @@ func machine(cfg Config) diagnose.Facts {
 	}
 	for _, name := range diagnose.Variables() {
 		if v, set := os.LookupEnv(name); set {
-			f.Environment[name] = v[:min(len(v), 1024)]
+			f.Environment[name] = plaintext.Truncate(v, 1024, "")
 		}
 	}
 	return f

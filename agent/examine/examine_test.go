@@ -196,6 +196,7 @@ func TestExamine(t *testing.T) {
 	file(t, root, "sys/class/infiniband/mlx5_0/ports/2/state", "4: ACTIVE\n")
 	file(t, root, "sys/class/infiniband/mlx5_1/ports/1/state", "1: DOWN\n")
 	t.Setenv("CUDA_VISIBLE_DEVICES", "")
+	t.Setenv("NVIDIA_VISIBLE_DEVICES", strings.Repeat("游", 400))
 	asked := 0
 	cfg := Config{
 		Node: "den", Engine: "torch", DataDir: filepath.Join(root, "not/yet/there"), Models: catalog.Folders{Dirs: []string{root}}, Memory: 1e9,
@@ -208,6 +209,9 @@ func TestExamine(t *testing.T) {
 	}
 	if v, set := f.Environment["CUDA_VISIBLE_DEVICES"]; v != "" || !set {
 		t.Errorf("an empty variable is not one that is not set: %v", f.Environment)
+	}
+	if v := f.Environment["NVIDIA_VISIBLE_DEVICES"]; v != strings.Repeat("游", 341) {
+		t.Errorf("a long variable is not truncated to whole characters: %q", v)
 	}
 	if f.Data.Error != "" || f.Data.Path != cfg.DataDir {
 		t.Errorf("%+v", f.Data)

@@ -32,6 +32,13 @@ func TestRowNamesTheDeviceOfEachRate(t *testing.T) {
 	}
 }
 
+func TestRowNamesANodeOfAnotherProtocol(t *testing.T) {
+	v := nodeView{Name: "attic", State: "ready", Condition: problems.OtherProtocol}
+	if got := strings.Join(v.row(), "|"); !strings.HasPrefix(got, "attic||other version|") {
+		t.Errorf("got %q, want the state \"other version\"", got)
+	}
+}
+
 func TestReasonOfALossIsBelowTheTable(t *testing.T) {
 	v := nodeView{Name: "den", Lost: []lostView{{"cpu", "it\nhangs"}}}
 	if row := strings.Join(v.row(), "|"); !strings.Contains(row, "|cpu (lost)|") {
