@@ -18,6 +18,7 @@ from .graph import Prompt, links
 from .plan import NodeClass
 
 GUIDANCE_INPUT = re.compile("(^|_)cfg(_conds|_cond2_negative)?$")
+TYPED_SIGMA = re.compile(r"[\d.]+")
 BATCH_TYPES = {"LATENT", "IMAGE"}
 REPEATING_CLASSES = {"RepeatLatentBatch", "RepeatImageBatch"}
 JOINING_CLASSES = {"LatentBatch", "BatchLatentsNode", "ImageBatch", "BatchImagesNode"}
@@ -66,8 +67,8 @@ class SamplerWork:
         self._upstream = graph.fold(prompt, samplers, self._summarise)
 
     def count_steps(self, sampler: str) -> int:
-        if schedule := self._list_sources(sampler, "sigmas"):
-            steps = _find_largest(schedule, "steps", DEFAULT_STEPS)
+        if schedule := links(self._prompt[sampler]).get("sigmas"):
+            steps = self._count_scheduled_steps(*schedule)
         else:
             steps = _read_number(self._prompt, sampler, "steps", DEFAULT_STEPS)
         end = min(steps, _read_number(self._prompt, sampler, "end_at_step", steps))
@@ -98,6 +99,14 @@ class SamplerWork:
         images = self._upstream[sampler].images
         return min(MAX_FORWARDS, self.count_conditions(sampler) * images * self._count_windows(sampler))
 
+    def _count_scheduled_steps(self, node: str, socket: int) -> float:
+        """SplitSigmas gives the steps before its input step to its first output, and the others to its second."""
+        steps = self._upstream[node].largest.get("steps", DEFAULT_STEPS)
+        if self._prompt[node]["class_type"] != "SplitSigmas":
+            return steps
+        first = min(steps, _read_number(self._prompt, node, "step", steps / 2))
+        return steps - first if socket else first
+
     def _list_sources(self, node: str, *names: str) -> list[_Upstream]:
         return [self._upstream[link[0]] for name, link in links(self._prompt[node]).items() if name in names]
 
@@ -110,6 +119,8 @@ class SamplerWork:
             name: max(_read_number(self._prompt, node, name, -math.inf), _find_largest(sources, name, -math.inf))
             for name in INHERITED_NUMBERS
         }
+        if isinstance(typed := graph.read_constant(self._prompt, node, "sigmas"), str):
+            largest["steps"] = len(TYPED_SIGMA.findall(typed)) - 1
         earlier_windows = next((each.windows_node for each in sources if each.windows_node), "")
         return _Upstream(
             largest={name: value for name, value in largest.items() if math.isfinite(value)},

@@ -87,11 +87,12 @@ class Reading(unittest.TestCase):
         patcher.start()
         self.addCleanup(patcher.stop)
 
-    def read(self, model="remote.safetensors", side=256, steps=4, forwards=1, usage=ON_CPU):
+    def read(self, model="remote.safetensors", side=256, steps=4, forwards=1, usage=ON_CPU, **changes):
         prompt = prompts.unchanged(
             model=prompts.node("UNETLoader", unet_name=model, weight_dtype="default"),
             latent=prompts.node("VAEEncode", width=side, height=side),
-            sampler=prompts.sampler(latent_image=["latent", 0], steps=steps),
+            sampler=prompts.sampler(latent_image=["first" if changes else "latent", 0], steps=steps),
+            **changes,
         )
         item = Queued("id", 0, prompt, prompts.plan_of(prompt), {})
         direct_gpus = frozenset(gpu.name for gpu in self.household.gpus if gpu.takes_direct_jobs)
@@ -121,6 +122,16 @@ class Reading(unittest.TestCase):
         self.assertAlmostEqual(self.read(steps=12).by_place[HERE].seconds, 3 * seconds)
         self.assertAlmostEqual(self.read(forwards=2).by_place[HERE].seconds, 2 * seconds)
         self.assertGreater(self.read(side=1024).by_place[HERE].seconds, 4 * seconds)
+
+    def test_each_sampler_has_its_own_steps(self):
+        first = {
+            "small": prompts.node("VAEEncode", width=256, height=256),
+            "draft": prompts.sampler(latent_image=["small", 0], steps=8),
+            "first": prompts.node("VAEEncode", samples=["draft", 0], width=1024, height=1024),
+        }
+        stages = self.read(steps=8), self.read(side=1024, steps=2)
+        expected = sum(stage.by_place[HERE].seconds for stage in stages)
+        self.assertAlmostEqual(self.read(steps=2, **first).by_place[HERE].seconds / expected, 1, delta=0.05)
 
     def test_an_excluded_pc_takes_no_part(self):
         self.household = dataclasses.replace(self.household, excluded=("attic",))

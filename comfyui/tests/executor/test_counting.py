@@ -22,6 +22,8 @@ CLASSES = {
     **dict.fromkeys(("Empty", "RepeatLatentBatch", "LatentBatch", "LatentFromBatch", "RebatchLatents"), pure("LATENT")),
     **dict.fromkeys(("BasicGuider", "CFGGuider", "DualCFGGuider"), pure("GUIDER")),
     "Windows": pure("MODEL"),
+    **dict.fromkeys(("BasicScheduler", "ManualSigmas"), pure("SIGMAS")),
+    "SplitSigmas": pure("SIGMAS", "SIGMAS"),
     "Settings": pure("FLOAT"),
 }
 
@@ -66,6 +68,16 @@ class Guesses(unittest.TestCase):
             "save": node("Save", images=["decode", 0], other=["three", 0], cfg=7.0),
         }
         self.assertEqual(self.guess({"guider": ["switch", 0]}, **nodes), 1)
+
+    def test_a_schedule_may_be_typed_or_split(self):
+        nodes = {
+            "basic": node("BasicScheduler", steps=6),
+            "typed": node("ManualSigmas", sigmas="0.909375, 0.725,.42 0"),
+            "split": node("SplitSigmas", sigmas=["basic", 0], step=2),
+        }
+        for link, expected in ((["basic", 0], 6), (["typed", 0], 3), (["split", 0], 2), (["split", 1], 4)):
+            with mock.patch.dict(prompts.CLASSES, CLASSES):
+                self.assertEqual(plan_of(unchanged(sampler=sampler(sigmas=link), **nodes)).steps, expected, link)
 
     def test_a_pipe_may_carry_the_settings(self):
         self.assertEqual(self.guess({"pipe": ["pipe", 0]}, pipe=node("OtherPipe", cfg=4.0, batch_size=3)), 6)

@@ -13,6 +13,7 @@ import comfy.model_management
 from ...cluster.cluster import FILE_EXTENSIONS
 from ...cluster.endpoint import state as endpoint_state
 from ...prompts import moves, sizes
+from ...prompts.forwards import SamplerWork
 from ...prompts.graph import Node
 from ...prompts.plan import Plan
 from ...scheduler import actions
@@ -41,12 +42,11 @@ def read(action: actions.ReadEstimates, usage: gpus.Usage) -> Estimates:
     household = action.household
     forwards = action.subject.forwards_per_step
     forward_sizes = {node: sizes.find_forward_size(action.item.prompt, node) for node in samplers[:MAX_SAMPLINGS]}
-    count = len(forward_sizes)
-    steps = {node: max(1, (plan.steps + index) // count) for index, node in enumerate(forward_sizes)}  # Equal shares.
+    work = SamplerWork(plan.prompt, plan.classes, forward_sizes)
     client = endpoint_state.cluster.client()
     endpoint_state.machine.report(client)
     request = {
-        "samplings": [_describe_sampling(plan, node, size, steps[node]) for node, size in forward_sizes.items()],
+        "samplings": [_describe_sampling(plan, node, size, work) for node, size in forward_sizes.items()],
         "parts": _list_parts(plan),
         "forwards_per_step": forwards,
         "images": min(forwards, *(size.images for size in forward_sizes.values())),
@@ -82,7 +82,7 @@ def _list_loaders(plan: Plan) -> list[Node]:
     return [move.node for move in plan.movable.values() if move.node]
 
 
-def _describe_sampling(plan: Plan, sampler: str, size: sizes.Size, steps: int) -> Fields:
+def _describe_sampling(plan: Plan, sampler: str, size: sizes.Size, work: SamplerWork) -> Fields:
     """A sampler with several diffusion models, such as a merge, counts as using the first."""
     move = plan.movable[min(plan.loaders[sampler] & plan.movable.keys())]
     assert move.node is not None  # Only a plan without a split model has other moves.
@@ -94,7 +94,7 @@ def _describe_sampling(plan: Plan, sampler: str, size: sizes.Size, steps: int) -
         "width": size.width,
         "height": size.height,
         "frames": size.frames,
-        "steps": steps,
+        "steps": work.count_steps(sampler),
         "dtype": inputs["dtype"] if inputs.get("dtype", "default") != "default" else "",
         "stored": STORED_DTYPES.get(inputs.get("stored_as"), ""),
         "recorded": has_added_model or "stored_as" in inputs,
