@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import math
 import time
 from collections.abc import Iterator
 
@@ -26,6 +25,7 @@ from ..scheduler.reasons import Reason
 from ..scheduler.state import State
 from ..scheduler.workers.job import Job
 from ..shared_forward import models, steps
+from ..shared_forward.row_proofs import RowProof, UnreadVerdict
 from ..workers.job_data.preparation import JobData
 from ..workers.protocol import payload
 from .driver.dispatcher import Dispatcher
@@ -65,21 +65,20 @@ class PartnerLink:
     def offer(self, identity: models.Identity, sampling: bytes) -> None:
         """Begins a sampling. It does not wait."""
 
-        def find_job(state: State) -> Job | None:
+        def read_job(state: State) -> Job | None:
             return state.running.partner_jobs.get(self.partner.gpu) if state.running else None
 
         self._identity = identity
         self._unsent = sampling
         self._has_joined = False
-        self._use_job(self._dispatcher.query(find_job))
+        self._use_job(self._dispatcher.query(read_job))
 
-    def join(self, max_seconds: float = math.inf) -> bool:
-        """Returns False if the core lets this step begin without the worker, or after max_seconds."""
-        end = time.perf_counter() + max_seconds
+    def join(self) -> bool:
+        """Returns False if the core lets this step begin without the worker."""
         seconds = 0.0
         while not self._has_joined:
             if (answer := self._poll(seconds)) is None:
-                if self._ask(None, 0.0).choice is Choice.WAIT and time.perf_counter() < end:
+                if self._ask(None, 0.0).choice is Choice.WAIT:
                     seconds = INTERRUPT_SECONDS
                     continue
                 if (answer := self._poll(0.0)) is None:
@@ -89,7 +88,7 @@ class PartnerLink:
             self._has_joined = True
         return True
 
-    def send(self, message: steps.Rows | steps.Trial | steps.Invitation) -> None:
+    def send(self, message: steps.Rows | steps.Invitation) -> None:
         assert self._job is not None
         with self._reading():
             self._job.rows.send(payload.encode(message, "the inputs of a step"))
@@ -99,16 +98,40 @@ class PartnerLink:
         assert self._job is not None
         self._dispatcher.post(events.JobActive(self._job.job.id))
 
-    def answers_within(self, max_seconds: float) -> bool:
-        """Waits for an answer that ComfyUI can do without. The next message drops a late one."""
-        end = time.perf_counter() + max_seconds
-        seconds = 0.0
-        while self._poll(seconds) is None:
-            self.confirm_wait(math.inf, 0.0)
-            seconds = min(INTERRUPT_SECONDS, end - time.perf_counter())
-            if seconds <= 0:
-                return False
-        return True
+    def find_job(self) -> bool:
+        """Returns whether the worker has a job. It does not wait, and lets the core notice a failed job."""
+        self._ask(None, 0.0, timeout=0.0)
+        return self._job is not None
+
+    def encode_trial(self, trial: steps.Trial) -> bytes:
+        with self._reading():
+            return payload.encode(trial, "the trial of a step")
+
+    def enqueue_trial(self, step: str, trial: bytes, proof: RowProof) -> None:
+        """Does not wait. The verdict on the step's digest arrives in proof.unread. The worker must have a job."""
+        assert self._job is not None
+        is_guest = self._job.job.is_guest
+        self._has_joined = False  # The last verdict takes the place of the greeting.
+        with self._reading():
+            self._job.rows.send(trial, lambda body: proof.unread.append(UnreadVerdict(step, is_guest, body)))
+        self.note_progress()
+
+    def predict_last_verdict(self) -> int:
+        """Returns PatchTrial.last_answer."""
+        return self._job.rows.predict_count() if self._job else 0
+
+    def count_unsent_bytes(self) -> int:
+        return self._job.rows.count_unsent_bytes() if self._job else 0
+
+    def read_verdict(self, unread: UnreadVerdict) -> bool:
+        """Returns whether a step has passed its trial. An earlier job may have sent the verdict."""
+        with self._reading():
+            verdict: steps.Verdict = payload.decode(unread.body)
+            assert verdict["observed"] is not None
+            self._compare(verdict)
+            self._compare_observed(verdict["observed"], unread.is_from_guest)
+            self._variables = verdict["observed"]["variables"]
+            return verdict["agrees"] is True
 
     def receive(self, saved_seconds: float, waited_seconds: float) -> list[torch.Tensor]:
         """Returns the outputs of the worker's answer. The seconds are those of events.RowsMissing, before this call."""
@@ -130,11 +153,12 @@ class PartnerLink:
             decoded: steps.Answer = payload.decode(answer)
             self._variables = decoded["observed"] and decoded["observed"]["variables"]
             if decoded["observed"] is not None:
-                self._compare_observed(decoded["observed"])
+                assert self._job is not None
+                self._compare_observed(decoded["observed"], self._job.job.is_guest)
             return decoded
 
     def list_read_variables(self) -> dict[str, str]:
-        """Returns the digests of the variables that the latest Trial has read. It must have written none.
+        """Returns the digests of the variables that the latest answer's step has read. It must have written none.
 
         A later node could read what a patch has stored, and would find only ComfyUI's rows.
         """
@@ -153,10 +177,10 @@ class PartnerLink:
     def _poll(self, seconds: float) -> bytes | None:
         return self._job.rows.await_answer(seconds) if self._job else None
 
-    def _ask(self, saved_seconds: float | None, waited_seconds: float) -> Decision:
+    def _ask(self, saved_seconds: float | None, waited_seconds: float, timeout: float = INTERRUPT_SECONDS) -> Decision:
         comfy.model_management.throw_exception_if_processing_interrupted()
         question = events.RowsMissing(self._node, self._team, self.partner, saved_seconds, waited_seconds)
-        decision = self._dispatcher.decide(question, 0.0 if self._job else INTERRUPT_SECONDS)
+        decision = self._dispatcher.decide(question, 0.0 if self._job else timeout)
         self._use_job(decision.job)
         return decision
 
@@ -197,9 +221,8 @@ class PartnerLink:
         if greeting["runtime"] != steps.describe_runtime():
             self.partner = self.partner._replace(is_equal=False)
 
-    def _compare_observed(self, observed: steps.Observed) -> None:
+    def _compare_observed(self, observed: steps.Observed, is_guest: bool) -> None:
         """The identity covers only the code of the sampling, but a pack may have loaded the model."""
-        assert self._job is not None
         for label, cause in replaced_code.explain_differences(self._tracer.code.describe(), observed["code"]).items():
             is_unused = replaced_code.is_function(label) and label in observed["unused_code"]
             if not is_unused and label not in surroundings.CALLERS:  # Those run before the sampling is sent.
@@ -210,7 +233,7 @@ class PartnerLink:
         used = observed["variables"]
         if used["changed"]:
             raise self._refuse_write(used["changed"])
-        if label := self._tracer.variables.find_difference(used, None, self._job.job.is_guest):
+        if label := self._tracer.variables.find_difference(used, None, is_guest):
             raise self._refuse(f"another value of the variable {labels.show(label)}")
 
 
@@ -224,7 +247,7 @@ class Partners:
         self.has_left = False
         self.saved_seconds = 0.0  # ComfyUI would have needed these for the rows that it has sent.
         self.waited_seconds = 0.0  # For those rows.
-        self.trial_seconds = 0.0  # ComfyUI has waited these for trials.
+        self.tried_steps: set[str] = set()  # The digests of the steps whose trials the partner has received.
         self._node = node
 
     @property

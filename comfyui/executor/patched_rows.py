@@ -3,14 +3,13 @@
 
 """Divides the steps of a model whose patch may combine rows or keep state, once all its steps have passed a trial.
 
-In a trial, ComfyUI computes a step whole, and uses only that result. The partner computes each part alone meanwhile.
+In a trial, ComfyUI computes a step whole, and uses only that result. The partner then computes each part alone, and
+compares the outputs. ComfyUI never waits for that, so the partner may finish after the prompt.
 """
 
 from __future__ import annotations
 
 import logging
-import math
-import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -19,8 +18,9 @@ import torch
 from ..node_outputs.calls import model_settings, model_state
 from ..node_outputs.outputs import description
 from ..prompts import graph
+from ..scheduler import events
 from ..scheduler.reasons import Reason
-from ..shared_forward import patches, row_proofs, state, steps
+from ..shared_forward import patches, state, steps
 from ..shared_forward.row_proofs import RowProof
 from .partner_link import Partners, Unusable
 from .shared_rows import SharedRows
@@ -28,11 +28,8 @@ from .shared_steps import Outputs, Part, Step
 
 log = logging.getLogger("distorch")
 
-# Two parts take longer than a whole step. Each limit is ComfyUI's wait as a fraction of the node's expected time. Above
-# the first one, the partner gets one part of each step, and at the second one no wait continues.
-WAIT_LIMITS = (0.02, 0.04)
 DIGEST_CHARACTERS = 16
-JOINING_FRACTION = 0.25  # Of the second limit. A later Run tries the steps before a partner has joined.
+MAX_UNSENT_BYTES = 1 << 30  # Of the trials that wait for the partner. A later Run tries the steps beyond this limit.
 
 
 class Patch(NamedTuple):
@@ -45,11 +42,10 @@ class Patch(NamedTuple):
 class PatchedRows(SharedRows):
     DIVIDES_BATCH = False  # A patch may choose a mask or a weight by an image's index, with a small and local effect.
 
-    def __init__(self, patch: Patch, partners: Partners, node_seconds: float) -> None:
-        """node_seconds is the expected time of the sampler's node."""
+    def __init__(self, patch: Patch, partners: Partners) -> None:
         super().__init__(partners, keeps_rounding=False)
         self.patch = patch
-        self._wait_limits = [limit * node_seconds for limit in WAIT_LIMITS]
+        self._unsent: dict[str, bytes] = {}  # By the digest of a step: its trial, until the partner has a job.
         self._proof = RowProof()  # The first step chooses it.
         self._was_complete = False  # At that step.
         self._required: set[str] = set()
@@ -60,6 +56,12 @@ class PatchedRows(SharedRows):
     def refusal(self) -> str:
         """A clause, once the patch has failed a trial."""
         return state.row_proofs.explain_refusal(self.patch.origin)
+
+    def describe_trial(self) -> events.PatchTrial:
+        if self.refusal:
+            return events.PatchTrial(self.patch.node)
+        is_covered = self._required <= self._proof.passed | self._partners.tried_steps
+        return events.PatchTrial(self.patch.node, is_covered, self._links[0].predict_last_verdict())
 
     def find_obstacle(self, guider: Any) -> str:
         return self.refusal
@@ -74,6 +76,8 @@ class PatchedRows(SharedRows):
         latent = super()._sample(guider, *args)
         if self._modules is not None and self._modules != self._read(_identify_modules, guider.model_patcher):
             self._refuse(Reason.KEEPS_STATE(node=self.patch.node))
+        self._unsent.clear()
+        self._try(self._read_verdicts)
         if not self.refusal:
             self._proof.required = frozenset(self._required)
         if self._proof.is_complete != self._was_complete:
@@ -81,27 +85,33 @@ class PatchedRows(SharedRows):
         return latent
 
     def _divide(self, step: Step, parts: tuple[Part, Part]) -> Outputs:
-        outline = _outline_step(step)
-        names = {graph.digest(repr([outline, part]))[:DIGEST_CHARACTERS]: part for part in parts}
+        name = graph.digest([self.patch.origin, self.patch.values, repr([_outline_step(step), parts])])
         if not self._required:
-            self._proof = state.row_proofs.use(graph.digest([self.patch.origin, self.patch.values, *names]))
+            self._proof = state.row_proofs.use(name)
             self._was_complete = self._proof.is_complete
-        self._required.update(names)
-        untried = {name: part for name, part in names.items() if name not in self._proof.passed}
-        if self._proof.is_complete and not untried and not self.refusal:
+        name = name[:DIGEST_CHARACTERS]
+        self._required.add(name)
+        self._try(self._read_verdicts)
+        if self._proof.is_complete and name in self._proof.passed and not self.refusal and not self._has_backlog():
             outputs = super()._divide(step, parts)
             if self._proof.is_complete and not self.has_replaced_partner:
                 return outputs
             self.has_replaced_partner = False  # The proof may not cover ComfyUI's variables, so that step is repeated.
-            untried = {}
         self.has_whole_steps = True
         if self.refusal:
             return step.compute()
-        return self._compute_whole(step, dict(list(untried.items())[: self._count_tried_parts()]))
+        outputs = self._compute_whole(step)
+        if not self.refusal and (self.patch.will_recur or self._proof.required is not None):
+            self._try(lambda: self._request_trial(name, step, parts, outputs))
+        return outputs
+
+    def _has_backlog(self) -> bool:
+        """A divided step would wait behind the trials of the node's earlier steps."""
+        return bool(self._links[0].predict_last_verdict())
 
     def _send(self, sent: steps.Rows) -> bool:
         """Each step is observed, because a patch may read a variable only in some of them."""
-        self._links[0].send(steps.Trial(parts=[sent]))
+        self._links[0].send(steps.ObservedRows(**sent, is_observed=True))
         return True
 
     def _receive(self, latents: list[torch.Tensor]) -> Outputs:
@@ -109,52 +119,42 @@ class PatchedRows(SharedRows):
         self._proof.note_variables(self._links[0].list_read_variables())
         return outputs
 
-    def _count_tried_parts(self) -> int:
-        if not self.patch.will_recur and self._proof.required is None:
-            return 0
-        count = sum(self._partners.trial_seconds < limit for limit in self._wait_limits)
-        return min(1, count) if self._proof.has_been_late else count
-
-    def _compute_whole(self, step: Step, tried: dict[str, Part]) -> Outputs:
-        is_sent = bool(tried) and self._try(lambda: self._send_trial(step, tried))
+    def _compute_whole(self, step: Step) -> Outputs:
         self._patch_state = self._patch_state or self._read(self._describe_state, step)
         outputs = step.compute()
         if self._read(self._describe_state, step) != self._patch_state:  # The GPU still computes meanwhile.
             self._refuse(Reason.KEEPS_STATE(node=self.patch.node))
         self._modules = self._modules or self._read(_identify_modules, self._guider.model_patcher)
-        if is_sent:
-            outputs[-1].flatten()[0].item()  # It waits for the GPU.
-            self._try(lambda: self._compare(step, outputs, tried))
         return outputs
 
-    def _send_trial(self, step: Step, tried: dict[str, Part]) -> bool:
-        if has_joined := self._wait(self._links[0].join, JOINING_FRACTION):
-            self._links[0].send(steps.Trial(parts=[part.describe(step) for part in tried.values()]))
-        return has_joined
-
-    def _wait(self, wait: Callable[[float], bool], fraction: float = 1.0) -> bool:
-        """Gives a function the seconds that remain of a fraction of the limit, and counts its time."""
-        start = time.perf_counter()
-        has_arrived = wait(fraction * self._wait_limits[-1] - self._partners.trial_seconds)
-        self._partners.trial_seconds += time.perf_counter() - start
-        return has_arrived
-
-    def _compare(self, step: Step, whole: Outputs, tried: dict[str, Part]) -> None:
+    def _request_trial(self, name: str, step: Step, parts: tuple[Part, Part], outputs: Outputs) -> None:
+        """The trial is encoded at once, because a guidance function may change the outputs in place."""
         link = self._links[0]
-        if not self._wait(link.answers_within):
-            self._proof.has_been_late = True
-            return
-        expected = [index for part in tried.values() for index in part.conditions]
-        outputs = self._check_shapes(link.receive(math.inf, 0.0), [step.x] * len(expected))
-        self._proof.note_variables(link.list_read_variables())
-        dtype = step.model.manual_cast_dtype or step.model.get_dtype()
-        for index, output in zip(expected, outputs):
-            compared = step.x, whole[index], output.to(step.x.device)
-            others = (whole[each] for each, listed in enumerate(step.conds) if listed and each != index)
-            is_mixed = any(row_proofs.is_mixed(*compared, other, dtype) for other in others)
-            if is_mixed or not row_proofs.agree(*compared, dtype):
+        tried = self._partners.tried_steps
+        has_job = link.find_job()
+        self._read_verdicts()  # An earlier job has ended before this one began, so no step is tried twice.
+        unsent_bytes = link.count_unsent_bytes() + sum(map(len, self._unsent.values()))
+        if name not in self._proof.passed and name not in tried and unsent_bytes < MAX_UNSENT_BYTES:
+            indexes = [part.conditions for part in parts]
+            trial = steps.Trial(conditions=step.names, x=step.x, timestep=step.timestep, parts=indexes, outputs=outputs)
+            self._unsent[name] = link.encode_trial(trial)
+        if has_job:
+            for each, encoded in self._unsent.items():
+                if each not in self._proof.passed:
+                    link.enqueue_trial(each, encoded, self._proof)
+                    tried.add(each)
+            self._unsent.clear()
+
+    def _read_verdicts(self) -> None:
+        link = self._links[0]
+        while self._proof.unread:
+            unread = self._proof.unread.popleft()
+            agrees = link.read_verdict(unread)
+            self._proof.note_variables(link.list_read_variables())
+            if agrees:
+                self._proof.passed.add(unread.step)
+            else:
                 self._refuse(Reason.MIXES_ROWS(node=self.patch.node))
-        self._proof.passed.update(() if self.refusal else tried)
 
     def _describe_state(self, step: Step) -> str:
         """Covers the guidance functions too, because a patch may leave them a value."""

@@ -21,11 +21,9 @@ from ..node_outputs.outputs.tracer import Tracer
 from ..prompts import graph
 from ..scheduler import events
 from ..scheduler.placement.division import MIN_TOKENS, Team
-from ..scheduler.placement.routes import MIN_SAVED_SECONDS
 from ..scheduler.queued import Queued, Running
 from ..scheduler.reasons import Reason
 from ..scheduler.state import State
-from ..scheduler.timing.forecast import HERE
 from ..shared_forward import patches, samplings
 from ..shared_forward.models import Models, identify_controls, is_control
 from ..workers.planning import catalog, sources
@@ -69,6 +67,7 @@ class SharedNode:
         self._count = 0  # Of its samplings.
         self._whole_reason = ""  # A clause on why the latest whole sampling was whole.
         self._is_on_trial = False
+        self._patched: PatchedRows | None = None  # Its latest sampling with a patch.
 
     @property
     def team(self) -> Team:
@@ -81,14 +80,16 @@ class SharedNode:
         self._partners.has_left = False  # ComfyUI runs a node again after it has expanded.
         self._partners.begin()
         whole = None
+        trial = None
         try:
             with self._explaining():
                 self._models = Models(self._tracer, outputs)
             yield
             whole = self._explain_whole()
+            trial = self._patched.describe_trial() if self._patched else None
         finally:
             self._models = None  # ComfyUI frees a model only after its last reference.
-            self._partners.end(events.SharingEnded(self.team, is_divided=self.is_divided, whole=whole))
+            self._partners.end(events.SharingEnded(self.team, is_divided=self.is_divided, whole=whole, trial=trial))
 
     def _explain_whole(self) -> events.Whole | None:
         """A detailer without a face makes no step, and may find one in the next Run."""
@@ -178,9 +179,7 @@ class SharedNode:
         made = [[part["digest"], part["tensors"]] for part in models.identity["made"]]
         origin = graph.digest([made, sorted(map(str, suspects))])
         values = graph.digest([models.identity["made"], models.identity["patches"], self._name_code(), sigmas.tolist()])
-        timing = self._ask(lambda running: running.route.times.get(HERE))
-        seconds = max(MIN_SAVED_SECONDS, timing.seconds / len(self._item.plan.loaders) if timing else 0.0)
-        return PatchedRows(Patch(self._name_maker(suspects), origin, values, self._is_own), self._partners, seconds)
+        return PatchedRows(Patch(self._name_maker(suspects), origin, values, self._is_own), self._partners)
 
     def _name_code(self) -> list[str]:
         """Returns the digests of the code behind a model, because a stored trial must not outlast an update."""
@@ -203,6 +202,7 @@ class SharedNode:
         self.is_divided |= sampling.is_divided
         self.has_replaced_partner |= sampling.has_replaced_partner
         self.has_whole_steps |= sampling.has_whole_steps
+        self._patched = sampling if isinstance(sampling, PatchedRows) else self._patched
         if isinstance(sampling, PatchedRows) and sampling.has_whole_steps:
             if sampling.refusal or not sampling.is_divided:
                 self._whole_reason = sampling.refusal or Reason.PATCH_ON_TRIAL(node=sampling.patch.node)

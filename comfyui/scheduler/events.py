@@ -436,6 +436,15 @@ class Whole:
 
 
 @dataclass(frozen=True)
+class PatchTrial:
+    """The state of the trial of a node's latest patched model. See executor/patched_rows.py."""
+
+    node: str  # The description of the patch's node.
+    is_covered: bool = False  # The partner has received each step of the sampling, and none is known to have failed.
+    last_answer: int = 0  # The trial ends at this JobStepped.value. It is 0 if the partner has no step left to try.
+
+
+@dataclass(frozen=True)
 class SharingEnded(Event):
     """A node needs its partners no longer."""
 
@@ -446,6 +455,7 @@ class SharingEnded(Event):
     is_stale: bool = False  # The worker has used a differing file or function, which only a new worker forgets.
     is_divided: bool = True  # It is False if all steps were whole.
     whole: Whole | None = None
+    trial: PatchTrial | None = None
 
 
 @dataclass(frozen=True)

@@ -103,8 +103,8 @@ class Reason(enum.Enum):
     KEEPS_STATE = "{node} keeps values from one step for later. Bypass it to share the steps"
     WRITES_VARIABLE = "a step with {node} writes the variable {variable}. Bypass that node to share the steps"
     PATCH_ON_TRIAL = (
-        "{node} patches the model, so the GPUs first compare divided steps with whole ones. "
-        "Once they all agree, each Run with these settings is shared"
+        "{node} patches the model, so one Run with these settings has whole steps, which another GPU compares with "
+        "divided ones. If they agree, the following Runs are shared"
     )
     CHANGES_MODEL = "{node} loads or changes a model before it samples. Give it a finished model to share the steps"
     PACKS_SAMPLER = "{node} samples with {code}. Choose another sampler to share the steps"

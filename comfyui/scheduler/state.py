@@ -82,7 +82,7 @@ class State:
         self.pool = Pool(self.outbox, self.backoffs, self.failures)
         self.job_ids = itertools.count(1)
         self.jobs: dict[str, Job] = {}  # Those for prompts, by Plan.key.
-        self.tests: list[Job] = []  # The running checks and preloads.
+        self.tests: list[Job] = []  # The running checks and preloads, and the trials that outlast their sampler.
         self.epoch = 0  # A child drops its cache when this changes.
         self.next_review = 0.0  # See choices.REVIEW_SECONDS.
         self.shortage = ""  # A clause on why no further child can start.

@@ -5,10 +5,11 @@
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 import functools
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
 
 import torch
 
@@ -28,14 +29,21 @@ MAX_STORED_PROOFS = 64
 FILE = JsonFile("distorch-trials.json", "the trials of patches")  # It has only digests and the names of variables.
 
 
+class UnreadVerdict(NamedTuple):
+    step: str  # Its digest.
+    is_from_guest: bool
+    body: bytes  # An encoded steps.Verdict.
+
+
 @dataclasses.dataclass
 class RowProof:
     """It covers one model with its patches, one schedule and one size. A patch may combine rows at a single step."""
 
-    passed: set[str] = dataclasses.field(default_factory=set)  # Each is the digest of one part of one step.
-    required: frozenset[str] | None = None  # The parts of all steps of the latest sampling that has ended.
+    passed: set[str] = dataclasses.field(default_factory=set)  # Each is the digest of one step.
+    required: frozenset[str] | None = None  # All steps of the latest sampling that has ended.
     variables: dict[str, str] = dataclasses.field(default_factory=dict)  # The digest of each one that a step has read.
-    has_been_late = False  # The partner's answer to a trial was.
+    # A child's thread appends to it, also after the prompt has ended. The next step with this proof reads it.
+    unread: collections.deque[UnreadVerdict] = dataclasses.field(default_factory=collections.deque)
 
     def note_variables(self, read: Mapping[str, str]) -> None:
         """Begins again if a step has read another value than in its trial, because that may change the patch."""
@@ -80,9 +88,21 @@ class RowProofs:
 
 def _parse(content: Any) -> LRU[str, RowProof]:
     proofs: LRU[str, RowProof] = LRU(MAX_PROOFS)
-    for key, (parts, variables) in content["proofs"].items():
-        proofs[key] = RowProof(set(parts), frozenset(parts), dict(variables))
+    for key, (steps, variables) in content["proofs"].items():
+        proofs[key] = RowProof(set(steps), frozenset(steps), dict(variables))
     return proofs
+
+
+def judge_step(
+    x: torch.Tensor, whole: Sequence[torch.Tensor], alone: Mapping[int, torch.Tensor], dtype: torch.dtype
+) -> bool:
+    """Returns whether a step's outputs are equal but for rounding. The keys of alone are indexes into whole."""
+    for index, part in alone.items():
+        compared = x.to(part.device), whole[index].to(part.device), part
+        others = (whole[each].to(part.device) for each in alone if each != index)
+        if not agree(*compared, dtype) or any(is_mixed(*compared, other, dtype) for other in others):
+            return False
+    return True
 
 
 def agree(x: torch.Tensor, whole: torch.Tensor, part: torch.Tensor, dtype: torch.dtype) -> bool:

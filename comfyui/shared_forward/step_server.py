@@ -19,7 +19,7 @@ from ..node_outputs.must_stay import MustStay
 from ..node_outputs.outputs.replaced_code import ReplacedCode
 from ..node_outputs.outputs.unused_code import UnusedCode
 from ..node_outputs.variables.watch import VariableWatch
-from . import samplings, steps
+from . import row_proofs, samplings, steps
 from .block_check import BlockCheck, TooSlow
 from .exchange import Exchange, MemberLost
 from .member import Member
@@ -82,17 +82,20 @@ class StepServer:
             return [output for output, listed in zip(outputs, conds) if listed is not None]
 
         members: dict[str, Member] = {}  # By TokenStep.group.
+        greeting = steps.Greeting(identity=self._models.identity, runtime=steps.describe_runtime())
 
         def respond(message: Any) -> steps.Answer:
             if "group" in message:
                 return _compute_tokens(members[message["group"]], compute, message)
-            outputs = [output.cpu() for rows in message.get("parts", [message]) for output in compute(rows)]
-            return steps.Answer(outputs=outputs, observed=None)
+            if "parts" in message:
+                agrees = _try_parts(compute, message, guider.inner_model)
+                return steps.Verdict(outputs=[], observed=None, agrees=agrees, **greeting)
+            return steps.Answer(outputs=[output.cpu() for output in compute(message)], observed=None)
 
         if self._warms_up:  # Dynamic VRAM loads the weights in the first forward, for which no step should wait.
             self._warms_up = False
             respond({"conditions": list(guider.conds)[:1], "x": noise, "timestep": sigmas[0].expand(len(noise))})
-        self._message = self._exchange(steps.Greeting(identity=self._models.identity, runtime=steps.describe_runtime()))
+        self._message = self._exchange(greeting)
         with contextlib.ExitStack() as stack:
             is_first = True
             while "arguments" not in self._message:
@@ -100,7 +103,8 @@ class StepServer:
                     members[self._message["address"]["name"]] = _accept(self._message, guider.model_patcher, stack)
                     answer = steps.Answer(outputs=[], observed=None)
                 else:
-                    answer = self._answer(respond, is_first or "parts" in self._message)
+                    is_observed = is_first or "parts" in self._message or "is_observed" in self._message
+                    answer = self._answer(respond, is_observed)
                     is_first = False
                 self._message = self._exchange(answer)
         return noise
@@ -123,6 +127,18 @@ class StepServer:
             files=self._read_files(),
         )
         return answer
+
+
+def _try_parts(compute: Compute, trial: steps.Trial, model: Any) -> bool:
+    """Returns whether each part alone gives the outputs of ComfyUI's whole step."""
+    names = trial["conditions"]
+    alone: dict[int, torch.Tensor] = {}
+    for part in trial["parts"]:
+        selected = [name if index in part else None for index, name in enumerate(names)]
+        outputs = compute(steps.Rows(conditions=selected, x=trial["x"], timestep=trial["timestep"]))
+        alone.update(zip(part, outputs, strict=True))
+    results.check_finite(alone)
+    return row_proofs.judge_step(trial["x"], trial["outputs"], alone, model.manual_cast_dtype or model.get_dtype())
 
 
 def _accept(invitation: steps.Invitation, patcher: Any, stack: contextlib.ExitStack) -> Member:

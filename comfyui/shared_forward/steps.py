@@ -44,10 +44,17 @@ class Rows(TypedDict):
     timestep: torch.Tensor
 
 
-class Trial(TypedDict):
-    """Parts of a step of a patched model. Their Answer has the outputs of all parts, and is always observed."""
+class ObservedRows(Rows):
+    """A part of a step of a patched model. Its Answer is always observed."""
 
-    parts: list[Rows]
+    is_observed: bool  # It is True.
+
+
+class Trial(Rows):
+    """A step that ComfyUI has computed whole. The child computes each part alone, and replies with a Verdict."""
+
+    parts: list[list[int]]  # Indexes into the conditions.
+    outputs: list[torch.Tensor]  # ComfyUI's, one for each condition.
 
 
 class TokenStep(Rows):
@@ -70,7 +77,13 @@ class Observed(TypedDict):
 
 class Answer(TypedDict):
     outputs: list[torch.Tensor]  # One for each named condition.
-    observed: Observed | None  # Only the answers to the first step and to a Trial have it.
+    observed: Observed | None  # Only the answers to the first step, to ObservedRows and to a Trial have it.
+
+
+class Verdict(Answer, Greeting):
+    """It has no outputs. It repeats the greeting, because ComfyUI may read it during a later prompt."""
+
+    agrees: bool
 
 
 class TokenAnswer(Answer):

@@ -22,7 +22,7 @@ from ..retries import backoffs, failures, stalls
 from ..state import State
 from ..timing.forecast import HERE
 from ..timing.pace import Loaded
-from ..workers import checks, jobs, ownership
+from ..workers import checks, jobs, ownership, patch_trials
 from ..workers.job import Purpose
 from . import filters, schedule
 from .division import Partner, Team
@@ -73,6 +73,12 @@ def _is_required(running: Running, node: str, team: Team) -> bool:
     return node in running.wanted and team.decides_result
 
 
+def _yields_to_trial(state: State, running: Running, sampler: SharedSampler, gpu: str) -> bool:
+    """Returns whether a partner first finishes an earlier sampler's trial, while ComfyUI computes without it."""
+    needs_partner = sampler.team.divides_tokens or _is_required(running, sampler.node, sampler.team)
+    return not needs_partner and patch_trials.is_running(state, gpu)
+
+
 def _should_await_greeting(state: State, running: Running, sampler: SharedSampler, partner: Partner) -> bool:
     """Returns whether a step waits for a child that has not joined yet.
 
@@ -82,6 +88,8 @@ def _should_await_greeting(state: State, running: Running, sampler: SharedSample
     plan = running.item.plan
     route = running.route
     team = sampler.team
+    if _yields_to_trial(state, running, sampler, partner.gpu):
+        return False
     if _is_required(running, sampler.node, team) or team.decides_result and not team.divides_tokens:
         return True
     if not route.shared_seconds or HERE not in route.times:
@@ -121,6 +129,11 @@ def end(state: State, running: Running, event: events.SharingEnded) -> None:
     if event.obstacle and team.divides_tokens and running.list_members() <= {HERE}:
         running.has_divided_steps = False  # All steps are whole, so they time ComfyUI.
     running.chosen_gpu = ""
+    if running.shared_sampler is not None:
+        patch_trials.note_end(state, running.item.plan, running.shared_sampler.node, event)
+    if event.trial is not None and event.trial.last_answer:
+        for gpu in list(running.partner_jobs):
+            patch_trials.keep(state, running.partner_jobs.pop(gpu), event.trial.last_answer)
     drop_jobs(state, running, "its sampling has ended")
     for gpu in suspects if event.is_stale else ():
         if gpu in ended:
@@ -190,7 +203,7 @@ def _find_obstacle(state: State, running: Running, event: events.RowsMissing, pa
         return job.error or Reason.JOB_WITHOUT_RESULT()
     if gpu in running.list_awaited_gpus() and state.pool.find_own(gpu) is None and state.shortage:
         return state.shortage
-    if gpu != event.partner.gpu:
+    if gpu != event.partner.gpu or patch_trials.is_running(state, gpu):
         return ""
     began = running.shared_sampler.began if running.shared_sampler else running.began
     has_greeted = job is not None and job.pace.done > 0 and job.pace.last_step >= began
@@ -229,7 +242,7 @@ def _start_job(state: State, running: Running, sampler: SharedSampler, partner: 
         job.divides_tokens = sampler.team.divides_tokens
         running.partner_jobs[gpu] = job
         jobs.prepare(state, job, child, state.held)
-    elif (busy := child.job) is not None and not busy.is_done:
+    elif (busy := child.job) is not None and not busy.is_done and not _yields_to_trial(state, running, sampler, gpu):
         loads_same_models = busy.purpose is Purpose.PRELOAD and busy.plan.files == running.item.plan.files
         if not loads_same_models and not (is_replaceable and busy.purpose is Purpose.QUEUED):
             jobs.drop(state, busy, "the running prompt needs its GPU")

@@ -36,6 +36,9 @@ class Routing:
         self.members: LRU[Hashable, tuple[str, ...]] = LRU(MAX_SUBJECTS)
         self.homes: dict[str, str] = {}  # By Plan.shape: the GPU that computes in place of ComfyUI, which cannot.
         self.unequal_partners: set[str] = set()  # A GPU of ComfyUI's model is among them if its runtime differs.
+        # See workers/patch_trials.py for these keys.
+        self.patches: LRU[Hashable, str] = LRU(MAX_SUBJECTS)  # The description of the node that patches a model.
+        self.tried_samplings: LRU[Hashable, bool] = LRU(MAX_SUBJECTS)  # They need no further trial.
         self._announced_count = 0
         self._announcement_end = 0.0
 

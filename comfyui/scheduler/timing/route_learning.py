@@ -129,7 +129,7 @@ def _measure_total(state: State, running: Running, is_typical: bool) -> float | 
 
 def _judge_team(state: State, running: Running, event: events.PromptEnded) -> None:
     """A small model may compute a whole batch as fast as one row, so that a partner only adds waiting."""
-    if (team := running.route.team) is None:
+    if (team := running.route.team) is None or running.may_share_later and not running.helping_partners:
         return
     plan = running.item.plan
     seconds, alone_seconds = event.delegated_times or (0.0, 0.0)

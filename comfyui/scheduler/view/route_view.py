@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from typing import Any
 
 from ...prompts.plan import Mode, Plan
@@ -18,6 +19,7 @@ from ..state import State
 from ..timing import route_times
 from ..timing.estimates import TOGETHER
 from ..timing.forecast import HERE
+from ..workers import patch_trials
 from . import health
 
 
@@ -80,6 +82,8 @@ def _describe_next(state: State, item: Queued) -> dict[str, Any] | None:
     if item.run_on or plan.mode is Mode.EXPLICIT and plan.loaders:  # Such a prompt says itself where it runs.
         return None
     route, _ = situations.find_route(state, item)
+    if route.team and (patch := patch_trials.find_untried_patch(state, plan, dict(route.divisions))):
+        route = dataclasses.replace(route, team=None, reason=Reason.PATCH_ON_TRIAL(node=patch))
     places = route.list_places()
     name = join_gpus(list(map(routes.name_place, places)))
     waits = route.is_required and route.gpu and route.gpu not in state.household.others

@@ -7,7 +7,7 @@ A check runs the built-in prompt, or repeats the *reference*, which is a prompt 
 ComfyUI's own code serves at once, and its repeat is a *spot check*. A guest with another version needs it as a *proof*.
 
 A prompt cancels a check at once. Checks are in State.tests instead of State.jobs, so no prompt waits for them. So are
-the jobs of preloads.py.
+the jobs of preloads.py and patch_trials.py.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from ..reasons import Reason
 from ..retries import backoffs, failures, proofs
 from ..retries.backoffs import Attempt, Scope
 from ..state import State
-from . import jobs
+from . import jobs, patch_trials
 from .job import Job, Phase, Purpose, Reference, Teams
 
 SPOT_CHECK_SECONDS = 3600.0  # A PC has this long to copy and load a workflow's files, and to make its first steps.
@@ -238,7 +238,9 @@ def cancel_unwanted(state: State) -> None:
     """Cancels the tests that are in the way of a prompt, have lost their GPU, or take too long."""
     for job in list(state.tests):
         find_obstacle = _find_preload_obstacle if job.purpose is Purpose.PRELOAD else _find_check_obstacle
-        if reason := find_obstacle(state, job):
+        if job.purpose is Purpose.ROWS:
+            patch_trials.drop_if_due(state, job)
+        elif reason := find_obstacle(state, job):
             jobs.drop(state, job, reason)
 
 

@@ -144,6 +144,10 @@ def note_step(state: State, event: events.JobStepped) -> None:
     job.pace.record_step(state.now, event.node, event.value, event.total, job.plan.steps_at_once)
     if job.purpose.is_for_prompt:
         state.forecast.record_pace(job.plan, job.gpu, job.pace)
+    else:
+        job.answer_count = int(event.value)
+        if job.answer_count == job.last_answer:
+            state.outbox.tick_soon()
     child = state.pool.find_holder(job.id)
     if child is not None and job.pace.done and job.phase is Phase.STARTING:  # Regular ticks follow the later steps.
         job.phase = Phase.SAMPLING

@@ -68,7 +68,7 @@ def start_due(state: State) -> None:
             state.edit.tried.add(gpu)
             _start(state, state.preview, child, _cut(state, plan, gpu), "the user has chosen its models")
         elif child is not None and (busy := child.job) is not None and not busy.is_done:
-            if busy.purpose in (Purpose.PRELOAD, Purpose.WARM_UP) and busy.plan.files != plan.files:
+            if busy.purpose in (Purpose.PRELOAD, Purpose.WARM_UP, Purpose.ROWS) and busy.plan.files != plan.files:
                 jobs.drop(state, busy, "the user has chosen other models")
 
 
@@ -99,7 +99,7 @@ def _start(state: State, item: Queued, child: Child, cut: Cut, reason: str) -> N
 def cancel_all(state: State) -> None:
     """Makes Unload Models last until the user chooses other models."""
     state.edit.tried |= set(state.household.others)
-    for job in [job for job in state.tests if job.purpose is Purpose.PRELOAD]:
+    for job in [job for job in state.tests if job.purpose is not Purpose.CHECK]:
         jobs.drop(state, job, "the user has unloaded the models")
 
 

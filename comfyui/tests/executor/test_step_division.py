@@ -211,13 +211,13 @@ class Patches(unittest.TestCase):
 
 
 class Waits(unittest.TestCase):
-    """The partner has not joined, or does not answer."""
+    """The partner has not joined."""
 
-    def compute(self, make_sampling, has_joined):
+    def compute(self, make_sampling):
         """Returns the partner's link, and the number of ComfyUI's calls of the model in one step."""
         link = mock.Mock(partner=mock.Mock(percent=50))
-        link.configure_mock(**{"join.return_value": has_joined, "answers_within.return_value": False})
-        sampling = make_sampling(mock.Mock(links=[link], has_left=False, trial_seconds=0.0))
+        link.join.return_value = False
+        sampling = make_sampling(mock.Mock(links=[link], has_left=False))
         sampling._guider = mock.Mock(model_patcher=types.SimpleNamespace(model=None))  # Its modules cannot be read.
         x = torch.zeros(1, 3)
         executor = mock.Mock(return_value=[x, x])
@@ -226,17 +226,13 @@ class Waits(unittest.TestCase):
         return link, executor.call_count
 
     def test_a_packs_node_computes_whole_steps_without_its_partner(self):
-        self.assertEqual(self.compute(lambda partners: SharedRows(partners, keeps_rounding=False), False)[1], 1)
+        self.assertEqual(self.compute(lambda partners: SharedRows(partners, keeps_rounding=False))[1], 1)
 
-    def test_a_trial_waits_only_for_its_limit_and_survives_a_patch_that_cannot_be_described(self):
-        for has_joined in (False, True):
-            with mock.patch.object(state, "row_proofs", row_proofs.RowProofs(), create=True):
-                link, count = self.compute(lambda each: PatchedRows(Patch("n", "o", "v", True), each, 100), has_joined)
-                self.assertIn("n may need all parts", state.row_proofs.explain_refusal("o"))
-            self.assertEqual((count, link.join.call_args.args, link.receive.called), (1, (1.0,), False))
-            self.assertEqual(
-                [0 < call.args[0] <= 4 for call in link.answers_within.call_args_list], [True] * has_joined
-            )
+    def test_a_trial_survives_a_patch_that_cannot_be_described(self):
+        with mock.patch.object(state, "row_proofs", row_proofs.RowProofs(), create=True):
+            link, count = self.compute(lambda partners: PatchedRows(Patch("n", "o", "v", True), partners))
+            self.assertIn("n may need all parts", state.row_proofs.explain_refusal("o"))
+        self.assertEqual((count, link.mock_calls), (1, []))
 
 
 class Tokens(unittest.TestCase):
@@ -326,21 +322,14 @@ class FaintMixing(unittest.TestCase):
         draws = torch.randn(6, 1, 4, 32, 32, generator=torch.Generator().manual_seed(1))
         self.positive, self.difference, self.noises = draws[0], 0.01 * draws[1], draws[2:]
 
-    def explain_refusal(self, whole, parts):
-        link = mock.Mock(**{"receive.return_value": parts, "list_read_variables.return_value": {}})
-        sampling = PatchedRows(Patch("n", "o", "v", True), mock.Mock(links=[link], trial_seconds=0.0), 100)
-        conds = [make_condition(), make_condition()]
-        model = mock.Mock(manual_cast_dtype=torch.float16)
-        step = shared_steps.Step(None, model, conds, torch.zeros_like(self.positive), torch.ones(1), {}, ["a", "b"])
-        with mock.patch.object(state, "row_proofs", row_proofs.RowProofs(), create=True):
-            sampling._compare(step, whole, {"a": Part([0], ALL), "b": Part([1], ALL)})
-            return sampling.refusal
+    def agree(self, whole, parts):
+        return row_proofs.judge_step(torch.zeros_like(self.positive), whole, dict(enumerate(parts)), torch.float16)
 
     def test_a_patch_that_changes_the_guidance_by_a_third_fails_its_trial(self):
         for share in (-1 / 3, 1 / 3):
             whole = [self.positive, self.positive + (1 + share) * self.difference]
             parts = [self.positive, self.positive + self.difference + 0.001 * self.noises[0]]
-            self.assertIn("gives another result", self.explain_refusal(whole, parts), share)
+            self.assertFalse(self.agree(whole, parts), share)
 
     def test_rounding_passes_even_if_the_conditions_differ_only_by_it(self):
         for difference in (self.difference, 0):
@@ -348,7 +337,7 @@ class FaintMixing(unittest.TestCase):
             whole = [each + 0.005 * noise for each, noise in zip(exact, self.noises)]
             for rounding in (0, 0.005):
                 parts = [each + rounding * noise for each, noise in zip(exact, self.noises[2:])]
-                self.assertEqual(self.explain_refusal(whole, parts), "", rounding)
+                self.assertTrue(self.agree(whole, parts), rounding)
 
 
 class CodeOfAProof(unittest.TestCase):

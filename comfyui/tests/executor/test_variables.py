@@ -627,7 +627,7 @@ class Variables(unittest.TestCase):
         for body in ("SEEN.append(1)", "global SEEN; SEEN = [1]"):
             self.load(f"SEEN = []\ndef run(self, text): {body}")
             partners = mock.Mock(links=[self.link_partner(x)], has_left=False, saved_seconds=0.0, waited_seconds=0.0)
-            sampling = PatchedRows(Patch("node 3", "", "", True), partners, 100)
+            sampling = PatchedRows(Patch("node 3", "", "", True), partners)
             sampling._try(functools.partial(sampling._receive, [x]))
             clause = "a step with node 3 writes the variable my_code.SEEN. Bypass that node to share the steps"
             self.assertEqual(str(partners.dismiss.call_args.args[0]), clause, body)

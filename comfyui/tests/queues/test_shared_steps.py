@@ -193,6 +193,8 @@ class PacksNodes(SharedRig):
         self.assertTrue(warning in found if warning else not found, found)
         self.assertIn(note, self.rig.read_status()["note"])
         self.assert_like_alone(prompt, result)
+        if "patch" in prompt:
+            self.rig.settle()  # The partner may finish a trial after the prompt.
 
     def test_twelve_faces_are_shared_and_so_is_the_next_run(self):
         self.assert_runs_on(add_detailer(make_guided_prompt(), faces=12, steps=2), 2 * self.both)
@@ -225,7 +227,8 @@ class PacksNodes(SharedRig):
 
         self.comfyui.request("/probe/share-steps", {"is_equal": False, "min_pixels": 0})
         self.assert_runs_on(make_faces(2, 8), 2 * self.ALONE)
-        self.assert_runs_on(make_faces(3, 6), 2 * self.both, warning="may not repeat")
+        self.assert_runs_on(make_faces(2, 6), self.both + self.ALONE)
+        self.assert_runs_on(make_faces(2, 6), 2 * self.both)
 
     def test_an_unlisted_loader_and_a_pipe_are_shared(self):
         settings = {"unet_name": MODEL, "weight_dtype": "default"}
@@ -243,6 +246,7 @@ class PacksNodes(SharedRig):
 
     def test_a_patch_with_independent_rows_is_shared_after_its_stored_trial(self):
         self.assert_runs_on(self.make_patched_prompt(), self.ALONE, "node patch (RowPatch) patches the model")
+        self.assert_runs_on(self.make_patched_prompt(), self.both)
         self.comfyui.request("/probe/share-steps", {"is_equal": False, "restarts_trials": True})
         self.assert_runs_on(self.make_patched_prompt(), self.both)
         longer = self.make_patched_prompt()
@@ -256,7 +260,8 @@ class PacksNodes(SharedRig):
             prompt = self.make_patched_prompt("only mixes")
             prompt["bad"] = prompt[prompt["sampler"]["inputs"]["positive"][0]]
             self.assert_runs_on(prompt, gpus)
-        self.assert_runs_on(self.make_patched_prompt("only mixes"), self.ALONE, "gives another result")
+        for note in ("", "gives another result"):
+            self.assert_runs_on(self.make_patched_prompt("only mixes"), self.ALONE, note)
 
     def test_a_variable_that_only_the_last_step_reads_is_compared_after_the_trial(self):
         def make_offset_prompt(value):
@@ -276,16 +281,18 @@ class PacksNodes(SharedRig):
         prompt = add_detailer(make_guided_prompt(sampler=make_sampler(steps=0)))
         self.assert_runs_on(prompt, self.ALONE + self.both)
 
-    def test_a_trial_that_has_missed_a_step_ends_in_the_next_run(self):
-        self.comfyui.request("/probe/share-steps", {"is_equal": False, "joins_late": True})
-        self.assert_runs_on(self.make_patched_prompt(model="model"), self.ALONE)
-        self.comfyui.request("/probe/share-steps", {"is_equal": False})
-        self.assert_runs_on(self.make_patched_prompt(model="model"), self.both, warning="may not repeat")
-
-    def test_a_slow_trial_takes_one_part_of_each_step_in_each_run(self):
-        self.comfyui.request("/probe/share-steps", {"is_equal": False, "wait_limits": [0, 1e9]})
-        for gpus in (self.ALONE, self.ALONE, self.both):
-            self.assert_runs_on(self.make_patched_prompt("slow"), gpus)
+    def test_a_partner_that_joins_after_the_prompt_still_finishes_the_trial(self):
+        self.assert_runs_on(make_guided_prompt(), self.both)
+        self.rig.settle()
+        pid = [event["pid"] for event in self.comfyui.read_child_events() if event["kind"] == "load"][-1]
+        os.kill(pid, signal.SIGSTOP)
+        try:
+            for _ in range(2):
+                self.assertEqual(self.list_gpus(self.comfyui.run(self.make_patched_prompt("late"))), self.ALONE)
+        finally:
+            os.kill(pid, signal.SIGCONT)
+        self.rig.settle()
+        self.assert_runs_on(self.make_patched_prompt("late"), self.both)
 
     def test_a_patch_that_mixes_rows_or_keeps_state_in_its_last_step_is_never_shared(self):
         for habit, note in {
@@ -297,8 +304,8 @@ class PacksNodes(SharedRig):
             "module": "node patch (RowPatch) keeps values",
         }.items():
             with self.subTest(habit):
-                for _ in range(2):
-                    self.assert_runs_on(self.make_patched_prompt(habit), self.ALONE, note)
+                for expected in ("", note):  # The verdict on the last step may arrive after the first Run.
+                    self.assert_runs_on(self.make_patched_prompt(habit), self.ALONE, expected)
 
 
 def make_large_prompt(**nodes):

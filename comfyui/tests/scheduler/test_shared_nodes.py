@@ -15,8 +15,12 @@ from comfyui.scheduler.gpus import Household
 from comfyui.scheduler.placement import explanations, situations
 from comfyui.scheduler.placement.routes import Engine
 from comfyui.scheduler.reasons import Reason
+from comfyui.scheduler.retries import failures
+from comfyui.scheduler.retries.failures import Failure
 from comfyui.scheduler.timing.estimates import Estimate, Estimates
 from comfyui.scheduler.timing.forecast import HERE
+from comfyui.scheduler.view import route_view
+from comfyui.scheduler.workers import checks
 from comfyui.scheduler.workers.job import Purpose
 from comfyui.workers.planning.plans import Entry
 
@@ -107,6 +111,62 @@ class SharedNodes(Script):
             self.sample("sampler", events.Whole("of its patch", is_temporary))
             self.assertEqual(self.end_prompt().team is not None, is_temporary)
             self.assertIn("of its patch", self.state.records.recent[-1].reason)
+
+    def begin_trial(self):
+        """Plays a prompt whose partner has yet to send two verdicts, and returns that partner's job."""
+        team = self.take()["sampler"]
+        self.post(events.SharingBegan("sampler", team))
+        trial = events.PatchTrial("node 8", is_covered=True, last_answer=2)
+        self.post(events.SharingEnded(team, is_divided=False, whole=events.Whole("of its patch", True), trial=trial))
+        self.post(events.SamplingEnded("sampler", HERE, Engine.COMFYUI, None))
+        self.end_prompt()
+        return self.list_jobs()[-1]
+
+    def announce(self, **changes):
+        prompt = {**self.make_prompt(), **changes}
+        self.state.preview = self.find_item(Entry(0, "next", prompt, {}, ["save"]))
+        return route_view.describe(self.state)["next"]
+
+    def assert_announces_trial(self, **changes):
+        announced = self.announce(**changes)
+        self.assertEqual((announced["gpus"], announced["shares_steps"]), (["this GPU"], False))
+        self.assertIn("ode 8 patches the model", announced["reason"])
+
+    def test_a_trial_outlasts_its_prompt_and_only_its_settings_are_then_announced_as_shared(self):
+        job = self.begin_trial()
+        for count in (1, 2):
+            self.assertFalse(job.is_done)
+            self.assert_announces_trial()
+            self.report(events.JobStepped(job.id, "sampler", count, count + 1))
+            self.tick()
+        self.assertEqual((job.is_done, self.state.tests), (True, []))
+        self.report(events.JobEnded(job.id))
+        self.assertTrue(self.announce()["shares_steps"])
+        self.assert_announces_trial(sampler=sampler(seed=99, cfg=4.0, steps=20, denoise=0.5))
+
+    def test_the_same_workflow_lets_a_trial_continue_and_does_not_wait_for_it(self):
+        job = self.begin_trial()
+        team = self.take()["sampler"]
+        self.post(events.SharingBegan("sampler", team))
+        decision = self.ask(events.RowsMissing("sampler", team, team.partners[0]), Decision)
+        self.assertEqual((job.is_done, decision.choice), (False, actions.Choice.COMPUTE))
+
+    def test_a_queue_cancels_a_trial_and_the_next_run_is_announced_as_one(self):
+        job = self.begin_trial()
+        self.state.queue_length = 2
+        checks.cancel_unwanted(self.state)
+        self.state.queue_length = 0
+        self.assertTrue(job.is_done)
+        self.report(events.JobEnded(job.id))
+        self.assert_announces_trial()
+
+    def test_a_trial_that_fails_after_its_prompt_starts_a_backoff(self):
+        job = self.begin_trial()
+        self.report(events.JobEnded(job.id, Failure(failures.NODE, "it has failed", "no memory")))
+        self.tick()
+        announced = self.announce()
+        self.assertFalse(announced["shares_steps"])
+        self.assertIn("it has failed", announced["reason"])
 
     def test_a_patched_model_keeps_its_team_if_its_steps_have_two_conditions(self):
         for conditions in (2, 1):

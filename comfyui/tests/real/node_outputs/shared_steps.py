@@ -261,6 +261,9 @@ class SharedStepsWithPacks(SharingCase):
         self.assertEqual(gpus, BOTH[:1])
         self.assert_close(shared, alone)
 
+    def finish_trial(self):
+        self.pc.wait("the trial ends", lambda: not self.pc.read_status()["activities"])
+
     def test_an_ip_adapter_after_its_trial(self):
         def build(g):
             return load_with_ip_adapter(g, start_at=0.3).render(steps=4)
@@ -268,6 +271,7 @@ class SharedStepsWithPacks(SharingCase):
         trial, gpus = self.compute(build, seed=2)
         self.assertEqual(gpus, BOTH[:1])
         self.assertIn("(IPAdapterAdvanced) patches the model", trial.log)
+        self.finish_trial()
         self.assert_all_shared(build)
 
     def test_an_ip_adapter_with_a_mask_and_a_batch(self):
@@ -279,4 +283,5 @@ class SharedStepsWithPacks(SharingCase):
             return load_with_ip_adapter(g, attn_mask=mask).render(latent=g.make_latent(2))
 
         self.assertIn("patches the model", self.compute(lambda g: build(g, (1.0, 0.0)), seed=2)[0].log)
+        self.finish_trial()
         self.assert_all_shared(lambda g: build(g, (1.0, 0.0)))

@@ -329,7 +329,7 @@ def install(routes):
         """Has the other GPUs share all steps, or none if is_equal is null, so that no forecast decides a test.
 
         With joins_late, that GPU joins at the second step. runtime replaces ComfyUI's own description of its runtime.
-        With divides_tokens, min_speedup is that which the block check needs. wait_limits are those of a trial.
+        With divides_tokens, min_speedup is that which the block check needs.
         With restarts_trials, ComfyUI knows only the trials that it has stored. pack_digest is that of each pack.
         group_count replaces divides_tokens. late has the GPUs for which no step waits.
         """
@@ -360,7 +360,6 @@ def install(routes):
         override(sources, "digest_pack", lambda path: fields.get("pack_digest") or digest_pack(path))
         sources.digest_code.cache_clear()
         override(load("executor.shared_node"), "MIN_PIXELS", fields.get("min_pixels", 64 * 64))
-        override(load("executor.patched_rows"), "WAIT_LIMITS", fields.get("wait_limits", (math.inf, math.inf)))
         override(steps, "describe_runtime", lambda: fields.get("runtime", describe_runtime()))
         return web.json_response({})
 

@@ -3,7 +3,6 @@
 
 """Has the second GPU share every step. Those of the small models are too short for a forecast to ask for that."""
 
-import math
 import sys
 
 from aiohttp import web
@@ -29,7 +28,6 @@ async def always_share(request):
 
     teams.find_sharing = find_sharing
     find_module("placement.partners")._is_worth_waiting = lambda *_: True  # A busy machine must not decide a check.
-    find_module("executor.patched_rows").WAIT_LIMITS = (math.inf, math.inf)
     find_module("executor.shared_node").MIN_PIXELS = fields.get("min_pixels", 0)
     if fields.get("divides_tokens"):
         find_module("placement.partners")._should_await_greeting = lambda *_: True
