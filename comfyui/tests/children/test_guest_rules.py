@@ -653,7 +653,7 @@ class Code(unittest.TestCase):
         reports = {name: sorted(report) for name, report in guest.REPORTS.items()}
         form = graph.digest([fields, reports, guest.PRECISION_FLAGS, guest.FAST_FEATURES])[:12]
         advice = "raise PROTOCOL_VERSION unless released packs of this version can follow, and record the new form"
-        self.assertEqual((guest.PROTOCOL_VERSION, form), (12, "733674e25ff7"), advice)
+        self.assertEqual((guest.PROTOCOL_VERSION, form), (13, "733674e25ff7"), advice)
 
     def test_a_guest_that_follows_no_rule_gets_only_listed_classes(self):
         fields = {"comfyui": "a", "version": "0.33", "distorch": "b", "classes": {"KSampler": ""}}

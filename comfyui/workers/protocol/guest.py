@@ -18,7 +18,7 @@ from typing import Any
 
 # Two PCs' packs work together if this is equal. Raise it if a message changes its form or its meaning, or if a
 # guest's results would no longer be ComfyUI's. Other changes at most give a node another key, so it is not adopted.
-PROTOCOL_VERSION = 12
+PROTOCOL_VERSION = 13
 NODES_FILE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "guest_nodes.txt")
 FILE_EXTENSIONS = (".safetensors", ".sft", ".gguf")
 # A job may name a pickle file only if its digest has one of these prefixes. No such file travels.
