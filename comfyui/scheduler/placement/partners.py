@@ -133,7 +133,7 @@ def end(state: State, running: Running, event: events.SharingEnded) -> None:
         patch_trials.note_end(state, running.item.plan, running.shared_sampler.node, event)
     if event.trial is not None and event.trial.last_answer:
         for gpu in list(running.partner_jobs):
-            patch_trials.keep(state, running.partner_jobs.pop(gpu), event.trial.last_answer)
+            patch_trials.keep(state, running.partner_jobs.pop(gpu), event.trial)
     drop_jobs(state, running, "its sampling has ended")
     for gpu in suspects if event.is_stale else ():
         if gpu in ended:

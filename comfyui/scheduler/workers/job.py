@@ -95,6 +95,7 @@ class Job:
     is_proof: bool = False  # That check proves a worker with other code.
     answer_count: int = 0  # Of a job with Purpose.ROWS.
     last_answer: int = 0  # It ends at that count if it outlasts its sampler. See patch_trials.py.
+    completes_trial: bool = False  # No step of its sampling lacks a verdict after that count.
     answer_bytes: int = 0  # Of the results that ComfyUI has stored.
     error: str = ""
     failure: Failure | None = None  # The cause of an error that its child has reported.

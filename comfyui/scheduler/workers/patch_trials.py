@@ -26,16 +26,18 @@ def note_end(state: State, plan: Plan, sampler: str, event: events.SharingEnded)
     trial = event.trial
     if trial is not None:
         state.routing.patches[_identify_makers(plan, sampler)] = trial.node
-    is_tried = event.is_divided if trial is None else trial.is_covered
-    if is_tried and not event.obstacle:
+    elif event.is_divided and not event.obstacle:  # A setting of those nodes may have switched the patch off.
+        state.routing.patches.pop(_identify_makers(plan, sampler), None)
+    if trial is not None and trial.is_covered and not trial.last_answer:
         state.routing.tried_samplings[_identify_sampling(plan, sampler)] = True
     else:
         state.routing.tried_samplings.pop(_identify_sampling(plan, sampler), None)
 
 
-def keep(state: State, job: Job, last_answer: int) -> None:
-    """Lets a partner's job continue until it has sent that number of answers."""
-    job.last_answer = last_answer
+def keep(state: State, job: Job, trial: events.PatchTrial) -> None:
+    """Lets a partner's job continue until it has sent its last verdict."""
+    job.last_answer = trial.last_answer
+    job.completes_trial = trial.is_covered
     state.tests.append(job)
     state.outbox.tick_soon()
 
@@ -48,11 +50,12 @@ def is_running(state: State, gpu: str) -> bool:
 def drop_if_due(state: State, job: Job) -> None:
     """Drops a kept job that has ended, or that is in the way of a prompt. The next Run tries the missing steps."""
     if job.answer_count >= job.last_answer:
+        if job.completes_trial:
+            state.routing.tried_samplings[_identify_sampling(job.plan, job.cut.targets[0])] = True
         jobs.drop(state, job, "its trial has ended")
     elif job.is_done or job.gpu not in state.household.others or _is_in_the_way(state, job):
         if job.failure is not None:
             state.backoffs.count(backoffs.identify_partner(job.plan, job.gpu), job.error)
-        state.routing.tried_samplings.pop(_identify_sampling(job.plan, job.cut.targets[0]), None)
         jobs.drop(state, job, "its trial cannot continue")
 
 
@@ -61,12 +64,10 @@ def find_untried_patch(state: State, plan: Plan, samplers: Iterable[str]) -> str
 
     A patch is known only after its first sampling in this process.
     """
-    unfinished = [_identify_sampling(job.plan, job.cut.targets[0]) for job in state.tests if job.last_answer]
     node = ""
     for sampler in samplers:
         node = state.routing.patches.get(_identify_makers(plan, sampler), "")
-        key = _identify_sampling(plan, sampler)
-        if not node or key in state.routing.tried_samplings and key not in unfinished:
+        if not node or _identify_sampling(plan, sampler) in state.routing.tried_samplings:
             return ""
     return node
 

@@ -20,7 +20,7 @@ from comfyui.scheduler.retries.failures import Failure
 from comfyui.scheduler.timing.estimates import Estimate, Estimates
 from comfyui.scheduler.timing.forecast import HERE
 from comfyui.scheduler.view import route_view
-from comfyui.scheduler.workers import checks
+from comfyui.scheduler.workers import checks, preloads
 from comfyui.scheduler.workers.job import Purpose
 from comfyui.workers.planning.plans import Entry
 
@@ -159,6 +159,33 @@ class SharedNodes(Script):
         self.assertTrue(job.is_done)
         self.report(events.JobEnded(job.id))
         self.assert_announces_trial()
+
+    def test_a_trial_that_unload_models_has_cancelled_is_announced_again(self):
+        job = self.begin_trial()
+        preloads.cancel_all(self.state)
+        self.report(events.JobEnded(job.id))
+        self.assert_announces_trial()
+
+    def test_a_trial_that_outlasts_the_next_run_too_is_then_announced_as_shared(self):
+        job = self.begin_trial()
+        team = self.take()["sampler"]
+        self.post(events.SharingBegan("sampler", team))
+        whole = events.Whole("of its patch", True)
+        self.post(events.SharingEnded(team, is_divided=False, whole=whole, trial=events.PatchTrial("node 8")))
+        self.end_prompt()
+        self.report(events.JobStepped(job.id, "sampler", 2, 3))
+        self.tick()
+        self.report(events.JobEnded(job.id))
+        self.assertTrue(self.announce()["shares_steps"])
+
+    def test_no_trial_is_announced_after_the_same_nodes_have_made_a_model_without_a_patch(self):
+        job = self.begin_trial()
+        preloads.cancel_all(self.state)
+        self.report(events.JobEnded(job.id))
+        self.take()
+        self.sample("sampler")
+        self.end_prompt()
+        self.assertTrue(self.announce(sampler=sampler(seed=99, cfg=4.0, steps=20, denoise=0.5))["shares_steps"])
 
     def test_a_trial_that_fails_after_its_prompt_starts_a_backoff(self):
         job = self.begin_trial()
