@@ -84,7 +84,10 @@ class PartnerLink:
                 if (answer := self._poll(0.0)) is None:
                     return False
             with self._reading():
-                self._compare(payload.decode(answer))
+                greeting: steps.Greeting = payload.decode(answer)
+                self._compare(greeting)
+                if greeting["runtime"] != steps.describe_runtime():
+                    self.partner = self.partner._replace(is_equal=False)
             self._has_joined = True
         return True
 
@@ -124,7 +127,7 @@ class PartnerLink:
         return self._job.rows.count_unsent_bytes() if self._job else 0
 
     def read_verdict(self, unread: UnreadVerdict) -> bool:
-        """Returns whether a step has passed its trial. An earlier job may have sent the verdict."""
+        """Returns whether a step has passed its trial. An earlier job on any GPU may have sent the verdict."""
         with self._reading():
             verdict: steps.Verdict = payload.decode(unread.body)
             assert verdict["observed"] is not None
@@ -218,8 +221,6 @@ class PartnerLink:
             raise self._refuse(difference, has_other_model=True)
         if difference := models.find_other_code(self._identity, greeting["identity"]):
             raise self._refuse(difference)
-        if greeting["runtime"] != steps.describe_runtime():
-            self.partner = self.partner._replace(is_equal=False)
 
     def _compare_observed(self, observed: steps.Observed, is_guest: bool) -> None:
         """The identity covers only the code of the sampling, but a pack may have loaded the model."""

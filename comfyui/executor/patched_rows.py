@@ -73,16 +73,18 @@ class PatchedRows(SharedRows):
         super()._end(cause)
 
     def _sample(self, guider: Any, *args: Any) -> torch.Tensor:
-        latent = super()._sample(guider, *args)
-        if self._modules is not None and self._modules != self._read(_identify_modules, guider.model_patcher):
-            self._refuse(Reason.KEEPS_STATE(node=self.patch.node))
-        self._unsent.clear()
-        self._try(self._read_verdicts)
-        if not self.refusal:
-            self._proof.required = frozenset(self._required)
-        if self._proof.is_complete != self._was_complete:
-            state.row_proofs.save()
-        return latent
+        try:
+            latent = super()._sample(guider, *args)
+            if self._modules is not None and self._modules != self._read(_identify_modules, guider.model_patcher):
+                self._refuse(Reason.KEEPS_STATE(node=self.patch.node))
+            self._try(self._read_verdicts)
+            if not self.refusal:
+                self._proof.required = frozenset(self._required)
+            return latent
+        finally:  # The first step of a cancelled sampling may have read the last verdicts.
+            self._unsent.clear()
+            if self._proof.is_complete != self._was_complete:
+                state.row_proofs.save()
 
     def _divide(self, step: Step, parts: tuple[Part, Part]) -> Outputs:
         name = graph.digest([self.patch.origin, self.patch.values, repr([_outline_step(step), parts])])
@@ -149,12 +151,16 @@ class PatchedRows(SharedRows):
         link = self._links[0]
         while self._proof.unread:
             unread = self._proof.unread.popleft()
-            agrees = link.read_verdict(unread)
-            self._proof.note_variables(link.list_read_variables())
-            if agrees:
-                self._proof.passed.add(unread.step)
-            else:
+            try:
+                agrees = link.read_verdict(unread)
+                self._proof.note_variables(link.list_read_variables())
+            except Unusable:
+                self._proof.unread.clear()  # Each further verdict of that job would cost one Run its partner.
+                raise
+            if not agrees:
                 self._refuse(Reason.MIXES_ROWS(node=self.patch.node))
+            if not self.refusal:  # A complete proof is stored, but a refusal is not.
+                self._proof.passed.add(unread.step)
 
     def _describe_state(self, step: Step) -> str:
         """Covers the guidance functions too, because a patch may leave them a value."""

@@ -78,6 +78,7 @@ class SharedNode:
         """Surrounds the node. outputs are those of its Plan.model_links."""
         self._is_own = is_own
         self._partners.has_left = False  # ComfyUI runs a node again after it has expanded.
+        self._patched = None
         self._partners.begin()
         whole = None
         trial = None

@@ -16,13 +16,15 @@ import torch
 
 from comfyui.comfy_internals.host import speed
 from comfyui.executor import shared_node, shared_steps, shared_tokens
+from comfyui.executor.partner_link import PartnerLink, Unusable
 from comfyui.executor.patched_rows import Patch, PatchedRows
 from comfyui.executor.shared_rows import SharedRows
 from comfyui.executor.shared_steps import Part, divide_step, join_parts
 from comfyui.executor.shared_tokens import SharedTokens
 from comfyui.scheduler.placement.division import Partner, Team
-from comfyui.shared_forward import patches, row_proofs, state
+from comfyui.shared_forward import models, patches, row_proofs, state
 from comfyui.workers.planning import sources
+from comfyui.workers.protocol import payload
 
 ALL = slice(None)
 
@@ -233,6 +235,49 @@ class Waits(unittest.TestCase):
             link, count = self.compute(lambda partners: PatchedRows(Patch("n", "o", "v", True), partners))
             self.assertIn("n may need all parts", state.row_proofs.explain_refusal("o"))
         self.assertEqual((count, link.mock_calls), (1, []))
+
+
+class Verdicts(unittest.TestCase):
+    """The partner has tried both steps of a sampling after an earlier prompt."""
+
+    def setUp(self):
+        self.proofs = self.enterContext(mock.patch.object(state, "row_proofs", row_proofs.RowProofs(), create=True))
+        self.link = mock.Mock(**{"list_read_variables.return_value": {}})
+        self.sampling = PatchedRows(Patch("n", "o", "v", True), mock.Mock(links=[self.link], has_left=False))
+        self.proof = self.sampling._proof = row_proofs.RowProof(required=frozenset("ab"))
+
+    def read(self, names, verdicts):
+        self.proof.unread.extend(row_proofs.UnreadVerdict(name, False, b"") for name in names)
+        self.link.read_verdict.side_effect = verdicts
+        self.sampling._try(self.sampling._read_verdicts)
+
+    def test_an_unusable_verdict_leaves_none_for_the_next_run(self):
+        self.read("ab", Unusable("it has another variable"))
+        self.assertEqual((list(self.proof.unread), self.proof.passed), ([], set()))
+
+    def test_a_step_that_has_failed_does_not_pass_a_second_trial(self):
+        self.read("abb", [True, False, True])
+        self.assertIn("gives another result", self.sampling.refusal)
+        self.assertFalse(self.proof.is_complete)
+
+    def test_a_proof_that_a_cancelled_sampling_has_completed_is_stored(self):
+        def cancel(*_):
+            self.read("ab", [True, True])
+            raise InterruptedError
+
+        with mock.patch.object(SharedRows, "_sample", cancel), mock.patch.object(self.proofs, "save") as save:
+            self.assertRaises(InterruptedError, self.sampling._sample, None)
+        save.assert_called_once()
+
+    def test_the_runtime_of_an_earlier_partner_leaves_the_present_one_equal(self):
+        link = PartnerLink(mock.Mock(), mock.Mock(), "sampler", mock.Mock(), Partner("gpu", "gpu", 50, True))
+        link._identity = {}
+        verdict = {"identity": {}, "runtime": "of another PC", "observed": {"variables": {}}, "agrees": True}
+        self.enterContext(mock.patch.object(link, "_compare_observed"))
+        for name in ("find_other_model", "find_other_code"):
+            self.enterContext(mock.patch.object(models, name, return_value=""))
+        self.assertTrue(link.read_verdict(row_proofs.UnreadVerdict("a", True, payload.encode(verdict, "a verdict"))))
+        self.assertTrue(link.partner.is_equal)
 
 
 class Tokens(unittest.TestCase):
