@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 import time
 from collections.abc import Iterator
@@ -113,10 +114,9 @@ class PartnerLink:
     def enqueue_trial(self, step: str, trial: bytes, proof: RowProof) -> None:
         """Does not wait. The verdict on the step's digest arrives in proof.unread. The worker must have a job."""
         assert self._job is not None
-        is_guest = self._job.job.is_guest
         self._has_joined = False  # The last verdict takes the place of the greeting.
         with self._reading():
-            self._job.rows.send(trial, lambda body: proof.unread.append(UnreadVerdict(step, is_guest, body)))
+            self._job.rows.send(trial, functools.partial(proof.collect, step, self._job.job.is_guest))
         self.note_progress()
 
     def predict_last_verdict(self) -> int:

@@ -26,6 +26,8 @@ MIXING_COSINE = 0.8
 ALIGNED_FRACTION = 0.1
 MAX_PROOFS = 256
 MAX_STORED_PROOFS = 64
+MAX_UNREAD_PROOFS = 16  # Only so many keep their unread verdicts. Many settings are used for a single Run.
+MAX_VERDICT_BYTES = 16 << 20  # Another PC may send a message of any size.
 FILE = JsonFile("distorch-trials.json", "the trials of patches")  # It has only digests and the names of variables.
 
 
@@ -44,6 +46,10 @@ class RowProof:
     variables: dict[str, str] = dataclasses.field(default_factory=dict)  # The digest of each one that a step has read.
     # A child's thread appends to it, also after the prompt has ended. The next step with this proof reads it.
     unread: collections.deque[UnreadVerdict] = dataclasses.field(default_factory=collections.deque)
+
+    def collect(self, step: str, is_from_guest: bool, body: bytes) -> None:
+        """Keeps a verdict. An oversized one becomes unreadable. Any thread may call it."""
+        self.unread.append(UnreadVerdict(step, is_from_guest, body if len(body) <= MAX_VERDICT_BYTES else b""))
 
     def note_variables(self, read: Mapping[str, str]) -> None:
         """Begins again if a step has read another value than in its trial, because that may change the patch."""
@@ -72,6 +78,8 @@ class RowProofs:
     def use(self, key: str) -> RowProof:
         """Returns the proof for a digest, which is empty at first."""
         proof = self._proofs[key] = self._proofs.get(key) or RowProof()
+        for earlier in [each for each in self._proofs.values() if each.unread][:-MAX_UNREAD_PROOFS]:
+            earlier.unread.clear()
         return proof
 
     def save(self) -> None:

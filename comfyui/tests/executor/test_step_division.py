@@ -269,6 +269,16 @@ class Verdicts(unittest.TestCase):
             self.assertRaises(InterruptedError, self.sampling._sample, None)
         save.assert_called_once()
 
+    def test_unread_verdicts_take_limited_memory(self):
+        self.proof.collect("a", True, bytes(row_proofs.MAX_VERDICT_BYTES + 1))
+        self.assertEqual(self.proof.unread[0].body, b"")
+        tried = []
+        for number in range(row_proofs.MAX_UNREAD_PROOFS + 1):
+            tried.append(self.proofs.use(f"weight {number}"))
+            tried[-1].collect("a", False, b"verdict")
+            self.proofs.use(f"face {number}")
+        self.assertEqual([len(each.unread) for each in tried], [0] + [1] * row_proofs.MAX_UNREAD_PROOFS)
+
     def test_the_runtime_of_an_earlier_partner_leaves_the_present_one_equal(self):
         link = PartnerLink(mock.Mock(), mock.Mock(), "sampler", mock.Mock(), Partner("gpu", "gpu", 50, True))
         link._identity = {}
