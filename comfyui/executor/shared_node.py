@@ -90,6 +90,8 @@ class SharedNode:
             trial = self._patched.describe_trial() if self._patched else None
         finally:
             self._models = None  # ComfyUI frees a model only after its last reference.
+            if self._patched and trial is None:  # After Cancel or an error, the partner finishes no trial.
+                trial = events.PatchTrial(self._patched.patch.node, is_covered=self._patched.is_divided)
             self._partners.end(events.SharingEnded(self.team, is_divided=self.is_divided, whole=whole, trial=trial))
 
     def _explain_whole(self) -> events.Whole | None:

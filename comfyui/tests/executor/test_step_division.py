@@ -21,6 +21,7 @@ from comfyui.executor.patched_rows import Patch, PatchedRows
 from comfyui.executor.shared_rows import SharedRows
 from comfyui.executor.shared_steps import Part, divide_step, join_parts
 from comfyui.executor.shared_tokens import SharedTokens
+from comfyui.scheduler import events
 from comfyui.scheduler.placement.division import Partner, Team
 from comfyui.shared_forward import models, patches, row_proofs, state
 from comfyui.workers.planning import sources
@@ -268,6 +269,15 @@ class Verdicts(unittest.TestCase):
         with mock.patch.object(SharedRows, "_sample", cancel), mock.patch.object(self.proofs, "save") as save:
             self.assertRaises(InterruptedError, self.sampling._sample, None)
         save.assert_called_once()
+
+    def test_a_cancelled_node_reports_its_patch_and_keeps_no_job(self):
+        item = mock.Mock(prompt={"sampler": {"class_type": "KSampler", "inputs": {}}})
+        dispatcher = mock.Mock()
+        node = shared_node.SharedNode(dispatcher, mock.Mock(), item, "sampler", Team((Partner("g", "g", 50, True),)))
+        with self.assertRaises(InterruptedError), node.running([[]], is_own=True):
+            node._conclude(self.sampling)
+            raise InterruptedError
+        self.assertEqual(dispatcher.post.call_args.args[0].trial, events.PatchTrial("n"))
 
     def test_unread_verdicts_take_limited_memory(self):
         self.proof.collect("a", True, bytes(row_proofs.MAX_VERDICT_BYTES + 1))
