@@ -16,13 +16,16 @@ import torch
 
 from comfyui.comfy_internals.host import speed
 from comfyui.executor import shared_node, shared_steps, shared_tokens
+from comfyui.executor.partner_link import PartnerLink, Unusable
 from comfyui.executor.patched_rows import Patch, PatchedRows
 from comfyui.executor.shared_rows import SharedRows
 from comfyui.executor.shared_steps import Part, divide_step, join_parts
 from comfyui.executor.shared_tokens import SharedTokens
+from comfyui.scheduler import events
 from comfyui.scheduler.placement.division import Partner, Team
-from comfyui.shared_forward import patches, row_proofs, state
+from comfyui.shared_forward import models, patches, row_proofs, state
 from comfyui.workers.planning import sources
+from comfyui.workers.protocol import payload
 
 ALL = slice(None)
 
@@ -211,13 +214,13 @@ class Patches(unittest.TestCase):
 
 
 class Waits(unittest.TestCase):
-    """The partner has not joined, or does not answer."""
+    """The partner has not joined."""
 
-    def compute(self, make_sampling, has_joined):
+    def compute(self, make_sampling):
         """Returns the partner's link, and the number of ComfyUI's calls of the model in one step."""
         link = mock.Mock(partner=mock.Mock(percent=50))
-        link.configure_mock(**{"join.return_value": has_joined, "answers_within.return_value": False})
-        sampling = make_sampling(mock.Mock(links=[link], has_left=False, trial_seconds=0.0))
+        link.join.return_value = False
+        sampling = make_sampling(mock.Mock(links=[link], has_left=False))
         sampling._guider = mock.Mock(model_patcher=types.SimpleNamespace(model=None))  # Its modules cannot be read.
         x = torch.zeros(1, 3)
         executor = mock.Mock(return_value=[x, x])
@@ -226,17 +229,75 @@ class Waits(unittest.TestCase):
         return link, executor.call_count
 
     def test_a_packs_node_computes_whole_steps_without_its_partner(self):
-        self.assertEqual(self.compute(lambda partners: SharedRows(partners, keeps_rounding=False), False)[1], 1)
+        self.assertEqual(self.compute(lambda partners: SharedRows(partners, keeps_rounding=False))[1], 1)
 
-    def test_a_trial_waits_only_for_its_limit_and_survives_a_patch_that_cannot_be_described(self):
-        for has_joined in (False, True):
-            with mock.patch.object(state, "row_proofs", row_proofs.RowProofs(), create=True):
-                link, count = self.compute(lambda each: PatchedRows(Patch("n", "o", "v", True), each, 100), has_joined)
-                self.assertIn("n may need all parts", state.row_proofs.explain_refusal("o"))
-            self.assertEqual((count, link.join.call_args.args, link.receive.called), (1, (1.0,), False))
-            self.assertEqual(
-                [0 < call.args[0] <= 4 for call in link.answers_within.call_args_list], [True] * has_joined
-            )
+    def test_a_trial_survives_a_patch_that_cannot_be_described(self):
+        with mock.patch.object(state, "row_proofs", row_proofs.RowProofs(), create=True):
+            link, count = self.compute(lambda partners: PatchedRows(Patch("n", "o", "v", True), partners))
+            self.assertIn("n may need all parts", state.row_proofs.explain_refusal("o"))
+        self.assertEqual((count, link.mock_calls), (1, []))
+
+
+class Verdicts(unittest.TestCase):
+    """The partner has tried both steps of a sampling after an earlier prompt."""
+
+    def setUp(self):
+        self.proofs = self.enterContext(mock.patch.object(state, "row_proofs", row_proofs.RowProofs(), create=True))
+        self.link = mock.Mock(**{"list_read_variables.return_value": {}})
+        self.sampling = PatchedRows(Patch("n", "o", "v", True), mock.Mock(links=[self.link], has_left=False))
+        self.proof = self.sampling._proof = row_proofs.RowProof(required=frozenset("ab"))
+
+    def read(self, names, verdicts):
+        self.proof.unread.extend(row_proofs.UnreadVerdict(name, False, b"") for name in names)
+        self.link.read_verdict.side_effect = verdicts
+        self.sampling._try(self.sampling._read_verdicts)
+
+    def test_an_unusable_verdict_leaves_none_for_the_next_run(self):
+        self.read("ab", Unusable("it has another variable"))
+        self.assertEqual((list(self.proof.unread), self.proof.passed), ([], set()))
+
+    def test_a_step_that_has_failed_does_not_pass_a_second_trial(self):
+        self.read("abb", [True, False, True])
+        self.assertIn("gives another result", self.sampling.refusal)
+        self.assertFalse(self.proof.is_complete)
+
+    def test_a_proof_that_a_cancelled_sampling_has_completed_is_stored(self):
+        def cancel(*_):
+            self.read("ab", [True, True])
+            raise InterruptedError
+
+        with mock.patch.object(SharedRows, "_sample", cancel), mock.patch.object(self.proofs, "save") as save:
+            self.assertRaises(InterruptedError, self.sampling._sample, None)
+        save.assert_called_once()
+
+    def test_a_cancelled_node_reports_its_patch_and_keeps_no_job(self):
+        item = mock.Mock(prompt={"sampler": {"class_type": "KSampler", "inputs": {}}})
+        dispatcher = mock.Mock()
+        node = shared_node.SharedNode(dispatcher, mock.Mock(), item, "sampler", Team((Partner("g", "g", 50, True),)))
+        with self.assertRaises(InterruptedError), node.running([[]], is_own=True):
+            node._conclude(self.sampling)
+            raise InterruptedError
+        self.assertEqual(dispatcher.post.call_args.args[0].trial, events.PatchTrial("n"))
+
+    def test_unread_verdicts_take_limited_memory(self):
+        self.proof.collect("a", True, bytes(row_proofs.MAX_VERDICT_BYTES + 1))
+        self.assertEqual(self.proof.unread[0].body, b"")
+        tried = []
+        for number in range(row_proofs.MAX_UNREAD_PROOFS + 1):
+            tried.append(self.proofs.use(f"weight {number}"))
+            tried[-1].collect("a", False, b"verdict")
+            self.proofs.use(f"face {number}")
+        self.assertEqual([len(each.unread) for each in tried], [0] + [1] * row_proofs.MAX_UNREAD_PROOFS)
+
+    def test_the_runtime_of_an_earlier_partner_leaves_the_present_one_equal(self):
+        link = PartnerLink(mock.Mock(), mock.Mock(), "sampler", mock.Mock(), Partner("gpu", "gpu", 50, True))
+        link._identity = {}
+        verdict = {"identity": {}, "runtime": "of another PC", "observed": {"variables": {}}, "agrees": True}
+        self.enterContext(mock.patch.object(link, "_compare_observed"))
+        for name in ("find_other_model", "find_other_code"):
+            self.enterContext(mock.patch.object(models, name, return_value=""))
+        self.assertTrue(link.read_verdict(row_proofs.UnreadVerdict("a", True, payload.encode(verdict, "a verdict"))))
+        self.assertTrue(link.partner.is_equal)
 
 
 class Tokens(unittest.TestCase):
@@ -326,21 +387,14 @@ class FaintMixing(unittest.TestCase):
         draws = torch.randn(6, 1, 4, 32, 32, generator=torch.Generator().manual_seed(1))
         self.positive, self.difference, self.noises = draws[0], 0.01 * draws[1], draws[2:]
 
-    def explain_refusal(self, whole, parts):
-        link = mock.Mock(**{"receive.return_value": parts, "list_read_variables.return_value": {}})
-        sampling = PatchedRows(Patch("n", "o", "v", True), mock.Mock(links=[link], trial_seconds=0.0), 100)
-        conds = [make_condition(), make_condition()]
-        model = mock.Mock(manual_cast_dtype=torch.float16)
-        step = shared_steps.Step(None, model, conds, torch.zeros_like(self.positive), torch.ones(1), {}, ["a", "b"])
-        with mock.patch.object(state, "row_proofs", row_proofs.RowProofs(), create=True):
-            sampling._compare(step, whole, {"a": Part([0], ALL), "b": Part([1], ALL)})
-            return sampling.refusal
+    def agree(self, whole, parts):
+        return row_proofs.judge_step(torch.zeros_like(self.positive), whole, dict(enumerate(parts)), torch.float16)
 
     def test_a_patch_that_changes_the_guidance_by_a_third_fails_its_trial(self):
         for share in (-1 / 3, 1 / 3):
             whole = [self.positive, self.positive + (1 + share) * self.difference]
             parts = [self.positive, self.positive + self.difference + 0.001 * self.noises[0]]
-            self.assertIn("gives another result", self.explain_refusal(whole, parts), share)
+            self.assertFalse(self.agree(whole, parts), share)
 
     def test_rounding_passes_even_if_the_conditions_differ_only_by_it(self):
         for difference in (self.difference, 0):
@@ -348,7 +402,7 @@ class FaintMixing(unittest.TestCase):
             whole = [each + 0.005 * noise for each, noise in zip(exact, self.noises)]
             for rounding in (0, 0.005):
                 parts = [each + rounding * noise for each, noise in zip(exact, self.noises[2:])]
-                self.assertEqual(self.explain_refusal(whole, parts), "", rounding)
+                self.assertTrue(self.agree(whole, parts), rounding)
 
 
 class CodeOfAProof(unittest.TestCase):
