@@ -26,7 +26,7 @@ from ..scheduler.reasons import Reason
 from ..scheduler.state import State
 from ..scheduler.workers.job import Job
 from ..shared_forward import models, steps
-from ..shared_forward.row_proofs import RowProof, UnreadVerdict
+from ..shared_forward.row_proofs import RowProof, TriedStep, UnreadVerdict
 from ..workers.job_data.preparation import JobData
 from ..workers.protocol import payload
 from .driver.dispatcher import Dispatcher
@@ -111,8 +111,8 @@ class PartnerLink:
         with self._reading():
             return payload.encode(trial, "the trial of a step")
 
-    def enqueue_trial(self, step: str, trial: bytes, proof: RowProof) -> None:
-        """Does not wait. The verdict on the step's digest arrives in proof.unread. The worker must have a job."""
+    def enqueue_trial(self, step: TriedStep, trial: bytes, proof: RowProof) -> None:
+        """Does not wait. The verdict on the step arrives in proof.unread. The worker must have a job."""
         assert self._job is not None
         self._has_joined = False  # The last verdict takes the place of the greeting.
         with self._reading():

@@ -17,11 +17,12 @@ import torch
 
 from ..node_outputs.calls import model_settings, model_state
 from ..node_outputs.outputs import description
+from ..node_outputs.variables import labels
 from ..prompts import graph
 from ..scheduler import events
 from ..scheduler.reasons import Reason
 from ..shared_forward import patches, state, steps
-from ..shared_forward.row_proofs import RowProof
+from ..shared_forward.row_proofs import RowProof, TriedStep
 from .partner_link import Partners, Unusable
 from .shared_rows import SharedRows
 from .shared_steps import Outputs, Part, Step
@@ -49,6 +50,7 @@ class PatchedRows(SharedRows):
         self._proof = RowProof()  # The first step chooses it.
         self._was_complete = False  # At that step.
         self._required: set[str] = set()
+        self._equal_variables: dict[str, str] = {}  # See TriedStep.
         self._patch_state = ""  # From before the first whole step.
         self._modules: Any = None  # Their attributes after that step.
 
@@ -143,24 +145,32 @@ class PatchedRows(SharedRows):
         if has_job:
             for each, encoded in self._unsent.items():
                 if each not in self._proof.passed:
-                    link.enqueue_trial(each, encoded, self._proof)
+                    link.enqueue_trial(TriedStep(each, self._equal_variables), encoded, self._proof)
                     tried.add(each)
             self._unsent.clear()
 
     def _read_verdicts(self) -> None:
+        """Only ComfyUI's present variables can be compared, but a pack may have changed its own since the step.
+
+        So a late verdict does not count if it has read a further one. This sampling then tries that step again.
+        """
         link = self._links[0]
         while self._proof.unread:
             unread = self._proof.unread.popleft()
             try:
                 agrees = link.read_verdict(unread)
-                self._proof.note_variables(link.list_read_variables())
+                read = link.list_read_variables()
             except Unusable:
                 self._proof.unread.clear()  # Each further verdict of that job would cost one Run its partner.
                 raise
+            self._proof.note_variables(read)
+            read = {label: digest for label, digest in read.items() if not labels.is_outside_packs(label)}
+            self._equal_variables.update(read)
             if not agrees:
                 self._refuse(Reason.MIXES_ROWS(node=self.patch.node))
-            if not self.refusal:  # A complete proof is stored, but a refusal is not.
-                self._proof.passed.add(unread.step)
+            # A complete proof is stored, but a refusal is not.
+            if not self.refusal and read.items() <= unread.step.equal_variables.items():
+                self._proof.passed.add(unread.step.digest)
 
     def _describe_state(self, step: Step) -> str:
         """Covers the guidance functions too, because a patch may leave them a value."""

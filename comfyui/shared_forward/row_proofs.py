@@ -31,8 +31,14 @@ MAX_VERDICT_BYTES = 16 << 20  # Another PC may send a message of any size.
 FILE = JsonFile("distorch-trials.json", "the trials of patches")  # It has only digests and the names of variables.
 
 
+class TriedStep(NamedTuple):
+    digest: str
+    # The digests of the packs' variables that were equal in ComfyUI and a partner. It grows until the sampling ends.
+    equal_variables: Mapping[str, str]
+
+
 class UnreadVerdict(NamedTuple):
-    step: str  # Its digest.
+    step: TriedStep
     is_from_guest: bool
     body: bytes  # An encoded steps.Verdict.
 
@@ -47,7 +53,7 @@ class RowProof:
     # A child's thread appends to it, also after the prompt has ended. The next step with this proof reads it.
     unread: collections.deque[UnreadVerdict] = dataclasses.field(default_factory=collections.deque)
 
-    def collect(self, step: str, is_from_guest: bool, body: bytes) -> None:
+    def collect(self, step: TriedStep, is_from_guest: bool, body: bytes) -> None:
         """Keeps a verdict. An oversized one becomes unreadable. Any thread may call it."""
         self.unread.append(UnreadVerdict(step, is_from_guest, body if len(body) <= MAX_VERDICT_BYTES else b""))
 

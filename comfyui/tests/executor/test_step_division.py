@@ -247,14 +247,22 @@ class Verdicts(unittest.TestCase):
         self.sampling = PatchedRows(Patch("n", "o", "v", True), mock.Mock(links=[self.link], has_left=False))
         self.proof = self.sampling._proof = row_proofs.RowProof(required=frozenset("ab"))
 
-    def read(self, names, verdicts):
-        self.proof.unread.extend(row_proofs.UnreadVerdict(name, False, b"") for name in names)
+    def read(self, names, verdicts, equal_variables=()):
+        tried = (row_proofs.TriedStep(name, equal_variables or {}) for name in names)
+        self.proof.unread.extend(row_proofs.UnreadVerdict(step, False, b"") for step in tried)
         self.link.read_verdict.side_effect = verdicts
         self.sampling._try(self.sampling._read_verdicts)
 
     def test_an_unusable_verdict_leaves_none_for_the_next_run(self):
         self.read("ab", Unusable("it has another variable"))
         self.assertEqual((list(self.proof.unread), self.proof.passed), ([], set()))
+
+    def test_a_late_verdict_counts_only_with_variables_that_were_equal_in_its_own_sampling(self):
+        self.link.list_read_variables.side_effect = [{"comfy.cli_args:args.cpu": "True"}, *2 * [{"a/b:MIXES": "1"}]]
+        self.read("ab", [True, True])
+        self.assertEqual(self.proof.passed, {"a"})
+        self.read("b", [True], self.sampling._equal_variables)
+        self.assertTrue(self.proof.is_complete)
 
     def test_a_step_that_has_failed_does_not_pass_a_second_trial(self):
         self.read("abb", [True, False, True])

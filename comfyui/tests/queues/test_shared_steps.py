@@ -273,6 +273,8 @@ class PacksNodes(SharedRig):
             return prompt
 
         self.assert_runs_on(make_offset_prompt(0.0), self.ALONE)
+        self.comfyui.run(make_offset_prompt(0.0))  # It tries the last step again if that verdict was late.
+        self.rig.settle()
         self.assert_runs_on(make_offset_prompt(0.0), self.both)
         self.assert_runs_on(make_offset_prompt(1.0), self.both, "OFFSET", warning="may not repeat")
         self.comfyui.run(make_offset_prompt(0.0))
