@@ -22,7 +22,7 @@ from ..prompts import graph
 from ..scheduler import events
 from ..scheduler.reasons import Reason
 from ..shared_forward import patches, state, steps
-from ..shared_forward.row_proofs import RowProof, TriedStep
+from ..shared_forward.row_proofs import RowProof, TriedStep, UnreadVerdict
 from .partner_link import Partners, Unusable
 from .shared_rows import SharedRows
 from .shared_steps import Outputs, Part, Step
@@ -51,6 +51,7 @@ class PatchedRows(SharedRows):
         self._was_complete = False  # At that step.
         self._required: set[str] = set()
         self._equal_variables: dict[str, str] = {}  # See TriedStep.
+        self._latest_verdict: dict[tuple[bool, bytes], tuple[bool, dict[str, str]]] = {}  # See _compare_verdict.
         self._patch_state = ""  # From before the first whole step.
         self._modules: Any = None  # Their attributes after that step.
 
@@ -154,12 +155,10 @@ class PatchedRows(SharedRows):
 
         So a late verdict does not count if it has read a further one. This sampling then tries that step again.
         """
-        link = self._links[0]
         while self._proof.unread:
             unread = self._proof.unread.popleft()
             try:
-                agrees = link.read_verdict(unread)
-                read = link.list_read_variables()
+                agrees, read = self._compare_verdict(unread)
             except Unusable:
                 self._proof.unread.clear()  # Each further verdict of that job would cost one Run its partner.
                 raise
@@ -171,6 +170,17 @@ class PatchedRows(SharedRows):
             # A complete proof is stored, but a refusal is not.
             if not self.refusal and read.items() <= unread.step.equal_variables.items():
                 self._proof.passed.add(unread.step.digest)
+
+    def _compare_verdict(self, unread: UnreadVerdict) -> tuple[bool, dict[str, str]]:
+        """Returns whether a step agrees, and the variables that it has read.
+
+        Most verdicts of a sampling are equal. They are compared only once, because the GPU idles meanwhile.
+        """
+        key = unread.is_from_guest, unread.body
+        if key not in self._latest_verdict:
+            link = self._links[0]
+            self._latest_verdict = {key: (link.read_verdict(unread), link.list_read_variables())}
+        return self._latest_verdict[key]
 
     def _describe_state(self, step: Step) -> str:
         """Covers the guidance functions too, because a patch may leave them a value."""

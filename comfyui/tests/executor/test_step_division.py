@@ -246,10 +246,11 @@ class Verdicts(unittest.TestCase):
         self.link = mock.Mock(**{"list_read_variables.return_value": {}})
         self.sampling = PatchedRows(Patch("n", "o", "v", True), mock.Mock(links=[self.link], has_left=False))
         self.proof = self.sampling._proof = row_proofs.RowProof(required=frozenset("ab"))
+        self.bodies = (bytes(size) for size in itertools.count())
 
     def read(self, names, verdicts, equal_variables=()):
         tried = (row_proofs.TriedStep(name, equal_variables or {}) for name in names)
-        self.proof.unread.extend(row_proofs.UnreadVerdict(step, False, b"") for step in tried)
+        self.proof.unread.extend(row_proofs.UnreadVerdict(step, False, next(self.bodies)) for step in tried)
         self.link.read_verdict.side_effect = verdicts
         self.sampling._try(self.sampling._read_verdicts)
 
@@ -262,6 +263,11 @@ class Verdicts(unittest.TestCase):
         self.read("ab", [True, True])
         self.assertEqual(self.proof.passed, {"a"})
         self.read("b", [True], self.sampling._equal_variables)
+        self.assertTrue(self.proof.is_complete)
+
+    def test_equal_verdicts_are_compared_once(self):
+        self.bodies = itertools.repeat(b"verdict")
+        self.read("ab", [True])
         self.assertTrue(self.proof.is_complete)
 
     def test_a_step_that_has_failed_does_not_pass_a_second_trial(self):
